@@ -1,7 +1,7 @@
 //! A job queue: `cargo run --example queue`.
 //!
 //! Workers lease jobs. If a worker does not finish in time, its lease expires and another worker
-//! can take the job. Idle workers wait in line, so each job costs only one `take`.
+//! can take the job. Idle workers wait in line and write nothing, so each job costs one `take`.
 //!
 //! The example runs one node, two workers and an HTTP API for external workers, until Ctrl-C. With
 //! `SIXBELLS_DATA_DIR`, it instead runs one member of a cluster, configured by the environment, for
@@ -18,12 +18,13 @@ use axum::{
     routing::post,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use sixbells::{At, Builder, Error, Node, Time, http::Api};
 use tokio::net::TcpListener;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
-    last: u64,
+    added: u64,
     done: u64,
     waiting: BTreeMap<u64, Job>,
     /// Leased jobs and their expiry times.
@@ -41,10 +42,12 @@ struct Job {
 #[sixbells::state_machine]
 impl Queue {
     /// Adds a job, and returns its ID.
-    pub fn put(&mut self, work: String) -> u64 {
-        self.last += 1;
-        self.waiting.insert(self.last, Job { id: self.last, attempt: 0, work });
-        self.last
+    pub fn put(&mut self, work: String, at: &At) -> u64 {
+        // A counter would repeat IDs after a restore, so an old worker could finish a new job.
+        let id = at.order();
+        self.waiting.insert(id, Job { id, attempt: 0, work });
+        self.added += 1;
+        id
     }
 
     /// Leases the oldest waiting job.
@@ -90,7 +93,8 @@ impl Queue {
 /// Waits for a job and leases it.
 async fn take(queue: &QueueHandle, lease: Duration) -> Result<Job, Error> {
     loop {
-        if let Some(job) = queue.take(lease).wait(Duration::from_secs(60)).await? {
+        let turn = queue.take(lease).turn().await?;
+        if let Some(job) = turn.send().await? {
             return Ok(job);
         }
     }
@@ -118,13 +122,15 @@ fn reply<T>(result: Result<T, Error>) -> Reply<T> {
     })
 }
 
-async fn handle_put(State(queue): State<QueueHandle>, Path(work): Path<String>) -> Reply<u64> {
-    reply(queue.put(work).await)
+async fn handle_put(State(queue): State<QueueHandle>, Path(work): Path<String>) -> Reply<String> {
+    reply(queue.put(work).await.map(|id| id.to_string()))
 }
 
-/// If the caller disconnects, its lease expires and the job is requeued.
-async fn handle_take(State(queue): State<QueueHandle>, Path(seconds): Path<u64>) -> Reply<Job> {
-    reply(take(&queue, Duration::from_secs(seconds)).await)
+/// A caller that disconnects leaves the line. One that is frozen still takes a job, which is
+/// requeued when its lease expires.
+async fn handle_take(State(queue): State<QueueHandle>, Path(seconds): Path<u64>) -> Reply<Value> {
+    let Json(job) = reply(take(&queue, Duration::from_secs(seconds)).await)?;
+    Ok(Json(json!({ "id": job.id.to_string(), "attempt": job.attempt, "work": job.work })))
 }
 
 async fn handle_finish(
@@ -134,15 +140,21 @@ async fn handle_finish(
     reply(queue.finish(id, attempt).await)
 }
 
-/// Serves the methods under `/api`, and the handlers above.
-async fn serve_http(node: &Node<Queue>, addr: &str) -> anyhow::Result<()> {
-    let routes = Router::new()
-        .nest_service("/api", Api::new(node.handle(), ["put", "take", "finish", "peek"])?)
+/// Routes to the methods under `/api`, and to the handlers above.
+///
+/// After a restore, IDs exceed 2^53. Both send those as strings, because JavaScript would round them.
+fn routes(node: &Node<Queue>) -> anyhow::Result<Router> {
+    let api = Api::new(node.handle(), ["put", "take", "finish", "peek"])?.quote_unsafe_integers();
+    Ok(Router::new()
+        .nest_service("/api", api)
         .route("/put/{work}", post(handle_put))
         .route("/take/{seconds}", post(handle_take))
         .route("/finish/{id}/{attempt}", post(handle_finish))
-        .with_state(QueueHandle::from(node.handle()));
-    Ok(axum::serve(TcpListener::bind(addr).await?, routes).await?)
+        .with_state(QueueHandle::from(node.handle())))
+}
+
+async fn serve_http(node: &Node<Queue>, addr: &str) -> anyhow::Result<()> {
+    Ok(axum::serve(TcpListener::bind(addr).await?, routes(node)?).await?)
 }
 
 #[tokio::main]
@@ -177,6 +189,10 @@ mod tests {
     use sixbells_jepsen::{
         rand::{RngExt, rngs::SmallRng},
         sim::{Generator, Op, OpResult, Test},
+    };
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpStream,
     };
 
     use super::*;
@@ -231,6 +247,70 @@ mod tests {
         Ok(())
     }
 
+    /// Sends a request to the node's HTTP routes, and returns the body of the response.
+    async fn post_to(node: &Node<Queue>, path: &str, body: &Value) -> anyhow::Result<Value> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let mut stream = TcpStream::connect(listener.local_addr()?).await?;
+        let server = tokio::spawn(axum::serve(listener, routes(node)?).into_future());
+
+        let body = body.to_string();
+        let headers = format!("Host: a\r\nConnection: close\r\nContent-Length: {}", body.len());
+        stream
+            .write_all(format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
+            .await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        server.abort();
+        Ok(serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1)?)
+    }
+
+    /// Backs up an empty queue, leases a job, and restores the backup. Returns that lost job too.
+    async fn restore_in(dir: &tempfile::TempDir) -> anyhow::Result<(Node<Queue>, Job)> {
+        let builder = Node::<Queue>::builder(1).peers([(1, "127.0.0.1:0")]);
+        let backup = dir.path().join("backup");
+        let node = builder.clone().data_dir(dir.path().join("old")).start().await?;
+        let queue = QueueHandle::from(node.handle());
+        assert_eq!(queue.peek().await?, None);
+        node.backup(&backup).await?;
+
+        queue.put("old work".into()).await?;
+        let job = take(&queue, Duration::MAX).await?;
+        node.shutdown().await;
+        Ok((builder.data_dir(dir.path().join("new")).restore(backup).start().await?, job))
+    }
+
+    #[tokio::test]
+    async fn a_worker_from_before_a_restore_cannot_finish_a_new_job() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (node, old) = restore_in(&dir).await?;
+        let queue = QueueHandle::from(node.handle());
+        queue.put("new work".into()).await?;
+        let new = take(&queue, Duration::MAX).await?;
+
+        assert!(!queue.finish(old.id, old.attempt).await?);
+        assert!(queue.finish(new.id, new.attempt).await?);
+        node.shutdown().await;
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn http_callers_get_exact_ids_after_a_restore() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (node, _) = restore_in(&dir).await?;
+        let work = json!({ "work": "work" });
+        let lease = json!({ "lease": Duration::from_secs(300) });
+
+        for (put, take) in [("/api/put", "/api/take?turn=30s"), ("/put/work", "/take/300")] {
+            let id = post_to(&node, put, &work).await?;
+            assert!(id.is_string(), "JavaScript would round {id}");
+            assert_eq!(post_to(&node, take, &lease).await?["id"], id);
+            let job = json!({ "id": id, "attempt": 1 });
+            assert_eq!(post_to(&node, "/api/finish", &job).await?, true);
+        }
+        node.shutdown().await;
+        Ok(())
+    }
+
     #[test]
     fn no_call_panics() {
         Test::<Queue>::random().quick_calls(10_000).quick_run(0);
@@ -241,7 +321,7 @@ mod tests {
     fn no_job_is_lost_or_done_twice() {
         Test::<Queue>::of(Worker::default)
             .invariant("every job is waiting, leased or done", |queue| {
-                queue.last == queue.done + (queue.waiting.len() + queue.taken.len()) as u64
+                queue.added == queue.done + (queue.waiting.len() + queue.taken.len()) as u64
             })
             .lasting(Duration::from_secs(5))
             .simulate(0..3);

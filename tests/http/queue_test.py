@@ -126,6 +126,23 @@ def sigterm_ends_a_replica_that_waits_for_its_peers() -> None:
     assert node.wait(30) == 0
 
 
+def a_worker_keeps_waiting_after_a_204() -> None:
+    wait_until_ready()
+    lease = {"secs": 300, "nanos": 0}
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        waiter = pool.submit(call, "take?turn=1s", lease=lease)
+        try:
+            # This longer wait outlasts the worker's first one.
+            with contextlib.closing(http.client.HTTPConnection(HTTP[0], timeout=30)) as connection:
+                connection.request("POST", "/api/take?turn=2s", json.dumps({"lease": lease}))
+                assert connection.getresponse().status == 204
+        finally:
+            job = call("put", work="late")
+        assert waiter.result() == {"id": job, "attempt": 1, "work": "late"}
+    assert call("finish", id=job, attempt=1)
+    print("a worker kept waiting after a 204")
+
+
 def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kills: int) -> None:
     workers = [spawn([sys.executable, str(WORKER), *ENDPOINTS], output=f"worker{n}") for n in range(4)]
     jobs: list[int] = []
@@ -155,7 +172,9 @@ def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kill
 
     until("all jobs are finished", lambda: len(finished_jobs()) >= len(jobs))
     finished = [json.loads(line) for line in finished_jobs()]
-    assert sorted(jobs) == sorted(job["id"] for job in finished) == list(range(1, len(jobs) + 1))
+    # A repeated `put` would add a job whose ID no producer has received.
+    assert sorted(jobs) == sorted(job["id"] for job in finished) == sorted(set(jobs))
+    assert call("peek") is None
     assert all(job["attempt"] == 1 and job["finished"] for job in finished)
     print(f"each of {len(jobs)} jobs was claimed once")
     for worker in workers:
@@ -196,7 +215,7 @@ def a_generated_client_survives_the_leader(nodes: "list[subprocess.Popen[bytes]]
     wait_until_ready()
 
     # A repeated `put` would leave a job in the queue, and a repeated `take` would lose one.
-    assert jobs == list(range(jobs[0], jobs[0] + len(jobs))), jobs
+    assert all(jobs) and jobs == sorted(set(jobs)), jobs
     client = manual["Client"](f"http://{HTTP[0]}/api")
     response = importlib.import_module("queue_client.api.queries.peek").sync_detailed(client=client)
     assert (response.status_code, response.parsed) == (200, None)
@@ -293,6 +312,7 @@ with cleanup:
     cluster = [start(node) for node in range(3)]
     if NGINX:
         start_nginx()
+    a_worker_keeps_waiting_after_a_204()
     no_job_is_claimed_twice_or_lost(cluster, int(KILLS))
     if TOOLS:
         a_generated_client_survives_the_leader(cluster)
