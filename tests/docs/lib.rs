@@ -1,10 +1,18 @@
 //! Compiles the Rust blocks of the README and the manual: `cargo test -p sixbells-manual`.
 //!
+//! With `--lib`, that command gives each state machine in those blocks a quick run; see `build.rs`.
+//!
 //! This crate also exports the tutorial's state machine, which several pages import.
 
 mod tickets;
 
 pub use crate::tickets::*;
+
+#[cfg(test)]
+#[allow(unused, reason = "the blocks are whole programs")]
+mod quick_runs {
+    include!(concat!(env!("OUT_DIR"), "/quick_runs.rs"));
+}
 
 #[cfg(doctest)]
 mod pages {
@@ -64,6 +72,7 @@ mod pages {
 
     #[doc = include_str!("../../docs/waiting.md")]
     mod waiting {}
+
     #[doc = include_str!("../../docs/watches.md")]
     mod watches {}
 }
