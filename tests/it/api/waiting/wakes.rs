@@ -150,7 +150,8 @@ async fn dropped_watches_cost_the_others_nothing() {
         let lasting = watch(&app, key, "").await;
 
         let gets = GETS.get();
-        assert!(delay_of(lasting, app.set(key, None)).await < Duration::from_millis(20));
+        let write = service.on(0).set(key, None);
+        assert!(delay_of(lasting, write).await < Duration::from_millis(20));
         assert!(GETS.get() - gets <= 2, "{} evaluations", GETS.get() - gets);
     }
 }
