@@ -2,21 +2,40 @@
 
 use std::{fmt::Debug, io::Write};
 
-/// Whether `result` is an `Err`, `None` or `false`, perhaps inside `Ok` or a variant of the response.
-///
-/// This reads the start of its `Debug` form, because `None` and `()` are the same in JSON.
-pub(super) fn is_refusal(result: &impl Debug) -> bool {
-    let mut start = [b')'; 100];
-    drop(write!(&mut start[..], "{result:?}"));
+/// What a result says, perhaps inside `Ok` or a variant of the response.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Outcome {
+    Error,
+    /// `None` or `false`.
+    Negative,
+    /// A list, set or map without elements.
+    Empty,
+    Other,
+}
 
-    for part in start.split_inclusive(|byte| !byte.is_ascii_alphanumeric()) {
-        match part {
-            b"Err(" | b"None)" | b"false)" => return true,
-            [_, .., b'('] if part != b"Some(" => {}
-            _ => break,
+impl Outcome {
+    /// Reads the start of the result's `Debug` form, because `None` and `()` are the same in JSON.
+    pub(super) fn of(result: &impl Debug) -> Self {
+        let mut start = [b')'; 100];
+        drop(write!(&mut start[..], "{result:?}"));
+
+        let mut parts = start.split_inclusive(|byte| !byte.is_ascii_alphanumeric());
+        while let Some(part) = parts.next() {
+            match part {
+                b"Err(" => return Self::Error,
+                b"None)" | b"false)" => return Self::Negative,
+                b"[" | b"{" if matches!(parts.next(), Some(b"]" | b"}")) => return Self::Empty,
+                [_, .., b'('] if part != b"Some(" => {}
+                _ => break,
+            }
         }
+        Self::Other
     }
-    false
+}
+
+/// Whether `result` is an `Err`, `None` or `false`.
+pub(super) fn is_refusal(result: &impl Debug) -> bool {
+    matches!(Outcome::of(result), Outcome::Error | Outcome::Negative)
 }
 
 #[cfg(test)]
@@ -31,5 +50,15 @@ mod tests {
                 && is_refusal(&Err::<(), _>(1))
         );
         assert!(!is_refusal(&()) && !is_refusal(&Some(false)) && !is_refusal(&(false, "Err(")));
+    }
+
+    #[test]
+    fn empty_collection_is_recognized_but_is_no_refusal() {
+        let empty = Ok::<_, ()>([0_u8; 0]);
+        assert_eq!(Outcome::of(&empty), Outcome::Empty);
+        assert_eq!(Outcome::of(&std::collections::BTreeSet::<u8>::new()), Outcome::Empty);
+        assert_eq!(Outcome::of(&[empty]), Outcome::Other);
+        assert_eq!(Outcome::of(&[[0_u8; 0]]), Outcome::Other);
+        assert!(!is_refusal(&empty));
     }
 }

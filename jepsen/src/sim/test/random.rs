@@ -87,7 +87,7 @@ impl<S: StateMachine> Test<S> {
     /// Integer overflow panics only in a debug build.
     ///
     /// Also panics if a command or tick forgets to [`wake`](sixbells::At::wake) a query that is
-    /// otherwise woken, or if a guard gives a turn to a command that cannot succeed.
+    /// otherwise woken, or if a guard gives a turn to a command that finds nothing.
     pub fn quick_run(mut self, seed: u64) {
         assert!(self.options().quick_calls > 0, "`quick_calls` is zero, so nothing was tested");
         let random = self.prepare_generator();

@@ -17,7 +17,7 @@ pub(crate) struct Coverage {
     pub(crate) calls: BTreeMap<String, u64>,
     pub(crate) ticks: usize,
     pub(crate) has_set_timer: bool,
-    pub(super) wake_warnings: Vec<String>,
+    pub(super) hint_warnings: Vec<String>,
     /// The first result of each method whose calls were all refused.
     refusals: BTreeMap<String, String>,
     /// A deadline in the past, and how many consecutive ticks it has survived.
@@ -71,7 +71,7 @@ impl Coverage {
                 "  warning: `tick` leaves a past deadline in place, so it runs again and again"
             )?;
         }
-        for warning in &self.wake_warnings {
+        for warning in &self.hint_warnings {
             writeln!(f, "  warning: {warning}")?;
         }
         Ok(())
