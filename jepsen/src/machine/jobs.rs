@@ -1,4 +1,4 @@
-//! [`Jobs`], the state machine for `sim --waiters`: job queues with a guard and with wakes.
+//! [`Jobs`], the state machine for `sim --waiters`: job queues with guards and with wakes.
 //!
 //! The simulator wraps each query and answer in an enum of its own. So that the library still finds
 //! the arguments and the count inside, the query is a struct and the answer is a bare number.
@@ -12,6 +12,13 @@ use sixbells::{At, StateMachine, Time};
 use crate::generator::{Op, Suite};
 
 pub(crate) const QUEUES: usize = 2;
+
+/// The queue whose two guards share a named line. In the other queue, their lines race.
+const QUEUE_WITH_LINE: usize = 1;
+
+/// The most jobs in a queue, which drops any further ones. A named line may give one turn at a
+/// time, and each turn may last a second, so a longer backlog could outlast a liveness check.
+const WAITING_MAX: u64 = 16;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Jobs {
@@ -40,6 +47,7 @@ pub(crate) enum Command {
     /// Returns the number of the oldest job, if there is one.
     Take {
         queue: usize,
+        guard: Count,
     },
 }
 
@@ -52,10 +60,13 @@ pub(crate) struct Query {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Count {
     Waiting,
+    /// 1 if any job is waiting. As a guard, it allows one turn at a time.
+    AnyWaiting,
     Taken,
 }
 
 impl Query {
+    /// Returns the queries that together show the state of the queues.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let counts = [Count::Waiting, Count::Taken];
         (0..QUEUES).flat_map(move |queue| counts.map(|count| Self { queue, count }))
@@ -72,7 +83,7 @@ impl Jobs {
             match rng.random_range(0..10) {
                 0 => Op::Write(Command::Put { queue, count: rng.random_range(1..=4) }),
                 1 | 2 => Op::Write(Command::PutLater { queue, delay }),
-                3..6 => Op::Write(Command::Take { queue }),
+                3..6 => Op::Write(Command::Take { queue, guard: Count::Waiting }),
                 _ => Op::Read(Query { queue, count: Count::Taken }),
             }
         };
@@ -86,7 +97,8 @@ impl Jobs {
     }
 
     fn put(&mut self, queue: usize, count: u64, at: &At) {
-        self.queues[queue].waiting += count;
+        let waiting = &mut self.queues[queue].waiting;
+        *waiting = WAITING_MAX.min(*waiting + count);
         at.wake(queue);
     }
 
@@ -109,8 +121,12 @@ impl StateMachine for Jobs {
     type Answer = u64;
 
     fn waits_for(command: &Command) -> Option<Query> {
-        let Command::Take { queue } = *command else { return None };
-        Some(Query { queue, count: Count::Waiting })
+        let Command::Take { queue, guard } = *command else { return None };
+        Some(Query { queue, count: guard })
+    }
+
+    fn line_of(command: &Command) -> Option<u64> {
+        matches!(command, Command::Take { queue: QUEUE_WITH_LINE, .. }).then_some(0)
     }
 
     fn apply(&mut self, command: Command) -> Option<u64> {
@@ -121,7 +137,7 @@ impl StateMachine for Jobs {
         match command {
             Command::Put { queue, count } => self.put(queue, count, at),
             Command::PutLater { queue, delay } => self.delayed.push((at.time() + delay, queue)),
-            Command::Take { queue } => return self.take(queue, at),
+            Command::Take { queue, .. } => return self.take(queue, at),
         }
         None
     }
@@ -140,6 +156,7 @@ impl StateMachine for Jobs {
     fn query(&self, Query { queue, count }: Query) -> u64 {
         match count {
             Count::Waiting => self.queues[queue].waiting,
+            Count::AnyWaiting => self.queues[queue].waiting.min(1),
             Count::Taken => self.queues[queue].taken,
         }
     }
@@ -156,7 +173,9 @@ mod tests {
     #[test]
     fn hints_reach_the_library_through_the_wrapper() {
         let numbered = |command| Numbered::<Jobs> { number: 1, command };
-        let guard = <Subject<Jobs>>::waits_for(&numbered(Command::Take { queue: 1 })).unwrap();
+        let take = numbered(Command::Take { queue: 1, guard: Count::Waiting });
+        let guard = <Subject<Jobs>>::waits_for(&take).unwrap();
+        assert_eq!(<Subject<Jobs>>::line_of(&take), Some(0));
 
         let mut subject = <Subject<Jobs>>::default();
         let put = numbered(Command::Put { queue: 1, count: 3 });

@@ -91,11 +91,20 @@ fn bad_arguments_exit_with_254() {
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn waiters_of_every_kind_are_simulated_deterministically() {
-    let run = || sim(&["--waiters", "--seed=1", "--nodes=3", "--nemesis=kill", "--time-limit=8"]);
+    let run = || sim(&["--waiters", "--seed=2", "--nodes=3", "--nemesis=kill", "--time-limit=8"]);
     let (code, output) = run();
     assert_eq!(code, Some(0), "{output}");
-    for event in ["a client took", "a handle took", "a worker died", "a worker cancelled", "a call"]
-    {
+    for event in [
+        "a client took",
+        "a distant client took",
+        "a handle took",
+        "a worker died",
+        "a worker cancelled",
+        "a worker gave up",
+        "a turn was dropped",
+        "a turn was held",
+        "a call",
+    ] {
         assert!(output.contains(&format!("waiters: {event}")), "{event}: {output}");
     }
     assert_eq!(run().1, output);
@@ -150,13 +159,14 @@ fn public_methods(type_name: &str, path: &str) -> Vec<String> {
 fn simulator_calls_every_public_request_method() {
     let mut uncalled = public_methods("Handle", "../src/handle/mod.rs");
     uncalled.extend(public_methods("Client", "../src/client/mod.rs"));
-    uncalled.push("Lead::write".to_owned());
+    let others = ["Lead::write", "Write::wait", "Write::turn", "Turn::send", "Turn::once"];
+    uncalled.extend(others.map(str::to_owned));
     let constructors = ["Client::connect", "Client::connect_tls", "Client::with_transport"];
     uncalled.retain(|method| !constructors.contains(&method.as_str()));
     assert!(uncalled.len() >= 30, "only these methods were found: {uncalled:?}");
 
     // Waiting commands have a workload of their own.
-    let waiters = ["--waiters", "--seed=1", "--nodes=3", "--nemesis=kill", "--time-limit=8"];
+    let waiters = ["--waiters", "--seed=2", "--nodes=3", "--nemesis=kill", "--time-limit=8"];
     let (code, coverage) = sim(&waiters);
     assert_eq!(code, Some(0), "{coverage}");
     uncalled.retain(|method| !coverage.split_whitespace().any(|point| point == method));

@@ -51,8 +51,8 @@ impl ExtraSteps<Jobs> for Steps<'_> {
         })
     }
 
-    fn client_host(&self) -> Option<Host> {
-        Some(self.waiters.host())
+    fn client_hosts(&self) -> Vec<Host> {
+        self.waiters.hosts().into()
     }
 
     fn after_healing<'a>(

@@ -103,9 +103,9 @@ pub(crate) trait ExtraSteps<S: StateMachine> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Returns a host of this step's own clients, which link faults then treat like the plan's.
-    fn client_host(&self) -> Option<Host> {
-        None
+    /// Returns the hosts of this step's own clients, which link faults then treat like the plan's.
+    fn client_hosts(&self) -> Vec<Host> {
+        Vec::new()
     }
 
     /// Runs in strong mode, once the healed cluster has converged. A step that writes must update
@@ -172,7 +172,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     let mut hosts: Vec<Host> = (0..plan.clients)
         .map(|client| clients.spawn_worker(client, (suite.generator)(), plan, deadline))
         .collect();
-    hosts.extend(extra_step.and_then(ExtraSteps::client_host));
+    hosts.extend(extra_step.into_iter().flat_map(ExtraSteps::client_hosts));
     if plan.watched {
         change_feed::spawn(&cluster, &artifacts.node_mirror, plan.nodes, deadline);
         artifacts.leader_tasks.spawn(&cluster, record, &suite.generator, plan.nodes, deadline);

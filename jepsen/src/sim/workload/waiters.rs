@@ -1,15 +1,23 @@
 //! A workload of workers that wait for [`Jobs`], and of watchers that follow the queues.
 //!
-//! Both call through a `Client` or a node's `Handle`. A worker may cancel its call, or die: it then
-//! keeps its place in line, but never uses its turn. The calls go into the run's history, so the
-//! usual oracles find a command that ran twice, or despite a definite error.
+//! Both call through a `Client` or a node's `Handle`, and some workers are far from the cluster. A
+//! worker uses `wait` or `turn`. It may cancel its call, drop its turn, or hold it until it has
+//! expired. It may also die: it then keeps its place in line, but never uses its turn.
+//!
+//! The calls go into the run's history, so the usual oracles find a command that ran twice, or
+//! despite a definite error. A `turn` that is cancelled or dropped counts as a definite error.
 //!
 //! The waits and watches outlast the faults. After healing, [`Waiters::check`] requires that:
 //!
 //! - No job stays waiting beside a live waiter, down to the last one.
 //! - Every watch receives its latest result.
+//!
+//! Each queue has one reliable worker. Every other worker can hold it up for one turn, which lasts a
+//! second, and then rejoins behind it. So [`eventually`] allows far more time than a job needs.
 
-use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell, collections::BTreeMap, ops::Range, pin::pin, rc::Rc, sync::Arc, time::Duration,
+};
 
 use futures_util::future::{BoxFuture, Either, select};
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
@@ -41,6 +49,12 @@ const LONG_LIMIT: Duration = Duration::from_secs(24 * 3_600);
 /// How long a dead worker stays in line, before it starts again.
 const DEAD_TIME: Duration = Duration::from_secs(5);
 
+/// How long a slow worker holds its turn before it sends its command. A turn lasts one second.
+const HOLD_TIME: Duration = Duration::from_millis(1_500);
+
+/// The one-way latency of the distant workers. A turn is long enough for their round trip.
+const DISTANCE: Range<Duration> = Duration::from_millis(40)..Duration::from_millis(200);
+
 /// How many jobs each queue gets on the healed cluster, before its workers begin to leave.
 const ROUNDS: u32 = 5;
 
@@ -50,6 +64,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The first process ID that these calls use in the history.
 const PROCESS_ID_BASE: u64 = 1 << 44;
 
+type Take = Write<Subject<Jobs>, Option<u64>>;
 type Reply = Result<Option<u64>, Error>;
 
 /// Runs and checks the workload. Clones share the same state.
@@ -58,8 +73,10 @@ pub(crate) struct Waiters(Rc<RefCell<Progress>>);
 
 #[derive(Default)]
 struct Progress {
-    /// The host of all workers and watchers.
-    host: Host,
+    /// The host of the watchers and of most workers.
+    near_host: Host,
+    /// The host of the distant workers, which call only through clients.
+    far_host: Host,
     /// How many workers each queue has left.
     workers: [u64; QUEUES],
     /// Whether the workers of each queue leave after their current call.
@@ -81,16 +98,27 @@ struct Route {
     client: Option<Client<Subject<Jobs>>>,
 }
 
-/// How a worker behaves in one call.
+/// How a worker behaves while it waits in one call.
 #[derive(Clone, Copy)]
 enum Behaviour {
+    Waits,
     WaitsFor(Duration),
     CancelsAfter(Duration),
     DiesAfter(Duration),
 }
 
+/// How a worker asks for its turn in one call, and what it does with it.
+#[derive(Clone, Copy, PartialEq)]
+enum Method {
+    Wait,
+    SendTurn,
+    HoldTurn,
+    DropTurn,
+}
+
 /// A worker, a watcher, or the producer of the final check.
 struct Caller {
+    host: Host,
     cluster: Arc<Cluster<Jobs>>,
     clients: Clients<Jobs>,
     waiters: Waiters,
@@ -105,26 +133,32 @@ impl Waiters {
         clients: &mut Clients<Jobs>,
         plan: &Plan,
     ) {
-        let host = clients.boot_host();
-        self.0.borrow_mut().host = host;
         let mut rng = SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x7761_6974);
         let faults_end = world::now() + plan.active;
+
+        let near_host = clients.boot_host();
+        let far_host = clients.boot_host();
+        cluster.network.set_distance(far_host, rng.random_range(DISTANCE));
+        self.0.replace(Progress { near_host, far_host, ..Progress::default() });
 
         for queue in 0..QUEUES {
             let workers = rng.random_range(2..=WORKERS_MAX);
             self.0.borrow_mut().workers[queue] = workers;
             for index in 0..workers {
-                let worker = self.new_caller(cluster, clients, rng.random());
+                let host = if rng.random_bool(0.3) { far_host } else { near_host };
+                let worker = Caller { host, ..self.new_caller(cluster, clients, rng.random()) };
                 world::spawn_on(host, worker.work_loop(queue, index == 0, faults_end));
             }
         }
         for key in watchers() {
-            world::spawn_on(host, self.new_caller(cluster, clients, rng.random()).watch_loop(key));
+            let watcher = self.new_caller(cluster, clients, rng.random());
+            world::spawn_on(near_host, watcher.watch_loop(key));
         }
     }
 
-    pub(crate) fn host(&self) -> Host {
-        self.0.borrow().host
+    pub(crate) fn hosts(&self) -> [Host; 2] {
+        let Progress { near_host, far_host, .. } = *self.0.borrow();
+        [near_host, far_host]
     }
 
     /// Adds jobs one at a time to the healed cluster, until every worker has left.
@@ -146,7 +180,9 @@ impl Waiters {
             }
         }
 
-        world::kill(self.host());
+        for host in self.hosts() {
+            world::kill(host);
+        }
         Ok(())
     }
 
@@ -157,6 +193,7 @@ impl Waiters {
         seed: u64,
     ) -> Caller {
         Caller {
+            host: self.0.borrow().near_host,
             cluster: cluster.clone(),
             clients: clients.clone(),
             waiters: self.clone(),
@@ -170,24 +207,31 @@ fn watchers() -> impl Iterator<Item = (Query, Access)> {
 }
 
 impl Caller {
-    /// Takes jobs until the queue closes. A reliable worker never cancels or dies.
+    /// Takes jobs until the queue closes. A reliable worker uses every turn at once.
     async fn work_loop(mut self, queue: usize, is_reliable: bool, faults_end: Duration) {
         let mut route = None;
         while !self.waiters.0.borrow().is_closing[queue] {
             // From less than a round trip to more than a failover.
             let time = Duration::from_millis(1 << self.rng.random_range(0..13));
             let behaviour = match self.rng.random_range(0..6) {
-                _ if is_reliable => Behaviour::WaitsFor(LONG_LIMIT),
+                _ if is_reliable => Behaviour::Waits,
                 0 => Behaviour::CancelsAfter(time),
                 1 => Behaviour::DiesAfter(time),
                 // A wait writes at its limit, which would keep the replicas from converging.
                 2 if world::now() < faults_end => Behaviour::WaitsFor(time),
-                _ => Behaviour::WaitsFor(LONG_LIMIT),
+                _ => Behaviour::Waits,
+            };
+            let method = match self.rng.random_range(0..10) {
+                0 if !is_reliable => Method::HoldTurn,
+                1 if !is_reliable => Method::DropTurn,
+                0..6 => Method::SendTurn,
+                _ => Method::Wait,
             };
 
-            let access = if self.rng.random() { Access::Client } else { Access::Handle };
+            let uses_client = self.is_far() || self.rng.random();
+            let access = if uses_client { Access::Client } else { Access::Handle };
             let current = route.take().unwrap_or_else(|| self.draw_route(access));
-            if self.take(&current, queue, behaviour).await != OpOutcome::Ok {
+            if self.take(&current, queue, behaviour, method).await != OpOutcome::Ok {
                 SimRuntime::sleep(RETRY_DELAY).await;
             } else if self.rng.random_bool(0.7) {
                 route = Some(current);
@@ -197,21 +241,38 @@ impl Caller {
     }
 
     /// Waits for a job, as one operation of the history.
-    async fn take(&mut self, route: &Route, queue: usize, behaviour: Behaviour) -> OpOutcome {
-        let command = self.invoke(route, Command::Take { queue });
+    async fn take(
+        &mut self,
+        route: &Route,
+        queue: usize,
+        behaviour: Behaviour,
+        method: Method,
+    ) -> OpOutcome {
+        let guard = if self.rng.random_bool(0.3) { Count::AnyWaiting } else { Count::Waiting };
+        let command = self.invoke(route, Command::Take { queue, guard });
         let number = command.number;
         let key = self.rng.random_bool(0.4).then_some(number);
-        let send = |route: &Route, command| {
+        let send = |route: &Route, command, method| {
             let client = route.client.clone();
-            move |handle| wait_and_send(prepare(client.as_ref(), &handle, command), key, behaviour)
+            move |handle| {
+                let write = prepare(client.as_ref(), &handle, command);
+                async move {
+                    match method {
+                        Method::Wait => call_wait(write, key, behaviour).await,
+                        _ => call_turn(write, key, behaviour, method).await,
+                    }
+                }
+            }
         };
-        let mut reply = self.call(route, send(route, command.clone())).await;
+        let mut reply = self.call(route, send(route, command.clone(), method)).await;
 
         // A caller may also repeat a successful call, if it crashed before it saved the job.
         if key.is_some() && (reply.is_err() || self.rng.random_bool(0.3)) {
             world::reach("waiters: a call was repeated with its key");
             let other_route = self.draw_route(Access::Client);
-            reply = match (reply, self.call(&other_route, send(&other_route, command)).await) {
+            // `turn` does not know the key, so it would wait although the job has been taken.
+            let retry = send(&other_route, command, Method::Wait);
+            reply = match (reply, self.call(&other_route, retry).await) {
                 (Err(error), second) if error.is_definite() => second,
                 (_, Ok(job)) => Ok(job),
                 (first, Err(_)) => first,
@@ -220,6 +281,7 @@ impl Caller {
 
         if let Ok(Some(_)) = reply {
             world::reach(match route.client {
+                Some(_) if self.is_far() => "waiters: a distant client took a job",
                 Some(_) => "waiters: a client took a job",
                 None => "waiters: a handle took a job",
             });
@@ -289,6 +351,10 @@ impl Caller {
         answer.and_then(Answer::of_machine).ok()
     }
 
+    fn is_far(&self) -> bool {
+        self.host == self.waiters.0.borrow().far_host
+    }
+
     /// Picks a voter, or any node while all are down.
     fn draw_route(&mut self, access: Access) -> Route {
         let mut nodes = Vec::from_iter(self.cluster.voters());
@@ -298,9 +364,7 @@ impl Caller {
         nodes.shuffle(&mut self.rng);
 
         let client = match access {
-            Access::Client => {
-                Some(self.clients.connector(self.waiters.host(), CLIENT_DEADLINE)(&nodes))
-            }
+            Access::Client => Some(self.clients.connector(self.host, CLIENT_DEADLINE)(&nodes)),
             Access::Handle => None,
         };
         Route { node: nodes[0], client }
@@ -346,35 +410,66 @@ impl Caller {
     }
 }
 
-async fn wait_and_send(
-    write: Write<Subject<Jobs>, Option<u64>>,
-    key: Option<u64>,
-    behaviour: Behaviour,
-) -> Reply {
-    let start = |limit| -> BoxFuture<'static, Reply> {
-        let write = write.wait(limit);
-        match key {
-            Some(key) => Box::pin(write.once(key.to_be_bytes())),
-            None => write.into_future(),
-        }
-    };
-    let time = match behaviour {
-        Behaviour::WaitsFor(limit) => return start(limit).await,
-        Behaviour::CancelsAfter(time) | Behaviour::DiesAfter(time) => time,
-    };
+impl Behaviour {
+    /// Awaits `call`. Returns `None` if the worker cancels it or dies first.
+    async fn run<T>(self, call: impl Future<Output = T> + Send) -> Option<T> {
+        let (Self::CancelsAfter(time) | Self::DiesAfter(time)) = self else {
+            return Some(call.await);
+        };
 
-    let mut call = start(LONG_LIMIT);
-    if let Ok(reply) = SimRuntime::timeout(time, &mut call).await {
-        return reply;
+        let mut call = pin!(call);
+        if let Ok(output) = SimRuntime::timeout(time, &mut call).await {
+            return Some(output);
+        }
+        if let Self::DiesAfter(_) = self {
+            world::reach("waiters: a worker died");
+            // The call stays alive, but is never polled again.
+            SimRuntime::sleep(DEAD_TIME).await;
+        } else {
+            world::reach("waiters: a worker cancelled its call");
+        }
+        None
     }
-    if let Behaviour::DiesAfter(_) = behaviour {
-        world::reach("waiters: a worker died");
-        // The call stays alive, but is never polled again.
-        SimRuntime::sleep(DEAD_TIME).await;
-    } else {
-        world::reach("waiters: a worker cancelled its call");
+}
+
+async fn call_wait(write: Take, key: Option<u64>, behaviour: Behaviour) -> Reply {
+    world::reach("Write::wait");
+    let limit = if let Behaviour::WaitsFor(limit) = behaviour { limit } else { LONG_LIMIT };
+    let call: BoxFuture<'static, Reply> = match key {
+        Some(key) => Box::pin(write.wait(limit).once(key.to_be_bytes())),
+        None => write.wait(limit).into_future(),
+    };
+    behaviour.run(call).await.unwrap_or_else(|| Err(Error::Unknown("the call was dropped".into())))
+}
+
+async fn call_turn(write: Take, key: Option<u64>, behaviour: Behaviour, method: Method) -> Reply {
+    world::reach("Write::turn");
+    let write = if let Behaviour::WaitsFor(limit) = behaviour { write.wait(limit) } else { write };
+    let Some(turn) = behaviour.run(write.turn()).await else {
+        world::reach("waiters: a worker gave up before its turn");
+        return Err(Error::Unavailable("the wait was dropped".into()));
+    };
+    let turn = turn?;
+
+    if method == Method::DropTurn {
+        world::reach("waiters: a turn was dropped");
+        return Err(Error::Unavailable("the turn was dropped".into()));
     }
-    Err(Error::Unknown("the call was dropped".into()))
+    if method == Method::HoldTurn {
+        world::reach("waiters: a turn was held too long");
+        SimRuntime::sleep(HOLD_TIME).await;
+    }
+
+    match key {
+        Some(key) => {
+            world::reach("Turn::once");
+            turn.once(key.to_be_bytes()).await
+        }
+        None => {
+            world::reach("Turn::send");
+            turn.send().await
+        }
+    }
 }
 
 /// Prepares `command` on the route's client if it has one, and otherwise on its node's handle.
@@ -382,7 +477,7 @@ fn prepare(
     client: Option<&Client<Subject<Jobs>>>,
     handle: &Handle<Subject<Jobs>>,
     command: Numbered<Jobs>,
-) -> Write<Subject<Jobs>, Option<u64>> {
+) -> Take {
     match client {
         Some(client) => {
             world::reach("Client::prepare");

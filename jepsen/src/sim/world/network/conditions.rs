@@ -20,7 +20,10 @@ use sixbells::ErrorCode;
 
 use crate::{
     nemesis::Link,
-    sim::world::{self, Stream},
+    sim::{
+        Host,
+        world::{self, Stream},
+    },
 };
 
 /// The delay of a late duplicate. It can span several elections.
@@ -111,6 +114,8 @@ pub(super) struct LinkConditions {
     /// The links on which calls are dropped, while replies to the other side's calls pass.
     pub(super) filtered: BTreeSet<Link>,
     pub(super) slow: BTreeMap<Link, Range<Duration>>,
+    /// The latency that each distant host adds to its links. This is no fault, so it never heals.
+    pub(super) distances: BTreeMap<Host, Duration>,
     pub(super) counts: BTreeMap<MessageFault, u64>,
 }
 
@@ -167,7 +172,8 @@ impl LinkConditions {
             self.record_fault(MessageFault::Slow);
         }
         let range = slow.unwrap_or_else(|| self.links.delay.clone());
-        world::draw_duration(Stream::Network, range)
+        let distances = [link.from, link.to].into_iter().filter_map(|it| self.distances.get(&it));
+        world::draw_duration(Stream::Network, range) + distances.sum::<Duration>()
     }
 }
 

@@ -261,6 +261,11 @@ impl SimNetwork {
         self.lock().conditions.slow.insert(Link { from, to }, delay);
     }
 
+    /// Adds `latency` to every message from or to `host`, for the rest of the run.
+    pub(crate) fn set_distance(&self, host: Host, latency: Duration) {
+        self.lock().conditions.distances.insert(host, latency);
+    }
+
     /// Limits the bandwidth of `links` until the given time, replacing any earlier limit.
     pub fn limit_bandwidth(&self, links: &[Link], bytes_per_second: NonZeroU32, until: Duration) {
         let mut state = self.lock();
