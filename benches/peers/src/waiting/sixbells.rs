@@ -21,9 +21,6 @@ use crate::placement::NODES;
 
 const STARTUP_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The limit of a contender's wait. Like etcd's leases, it outlasts the sample.
-const WAIT_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
-
 pub(super) struct Sixbells {
     addrs: Vec<String>,
     stdins: Vec<ChildStdin>,
@@ -146,7 +143,7 @@ impl Client for StoreHandle {
     }
 
     async fn acquire(&self, id: u64) -> anyhow::Result<Option<u64>> {
-        Ok(self.lock(id).wait(WAIT_LIMIT).await?.then_some(id))
+        Ok(self.lock(id).turn().await?.send().await?.then_some(id))
     }
 
     async fn release(&self, id: u64) -> anyhow::Result<()> {
