@@ -185,13 +185,13 @@ fn banner_says_whether_ctrl_c_deletes_the_data() {
 }
 
 #[test]
-fn demo_passes_twice_in_one_directory() {
+fn demo_passes_twice_in_one_directory_and_logs_no_error() {
     for mode in MODES {
         let sandbox = Sandbox::new();
         for run in ["first", "second"] {
-            let (success, output) =
-                sandbox.cluster(&format!("--mode {mode} --dir data --demo")).finish();
+            let (success, output) = sandbox.demo(mode);
             assert!(success && output.contains("verdict: "), "{run} run:\n{output}");
+            assert!(!output.contains("ERROR"), "{run} run:\n{output}");
         }
     }
 }
@@ -223,7 +223,10 @@ fn cluster_serves_as_a_background_job_and_prompts_in_the_foreground() {
         let session = format!("set -m; stty {setting}; {job} & trap 'kill $!' HUP; read line; fg");
         let mut command = Command::new("script");
         command.args(["--quiet", "--return", "--command", &session, "/dev/null"]);
-        command.env("SHELL", "/bin/sh").env("CLUSTER", support::example());
+        command
+            .env("SHELL", "/bin/sh")
+            .env("CLUSTER", support::example())
+            .env("SIXBELLS_LOG", "off");
         let mut terminal = sandbox.spawn(command);
 
         terminal.wait_for("Ctrl-C");

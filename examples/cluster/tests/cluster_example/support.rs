@@ -51,13 +51,21 @@ impl Sandbox {
     /// Runs the example with `arguments`.
     pub(crate) fn run(&self, arguments: &str) -> Process {
         let mut command = Command::new(example());
-        command.args(arguments.split_whitespace());
+        command.args(arguments.split_whitespace()).env("SIXBELLS_LOG", "off");
         self.spawn(command)
     }
 
     /// Runs the three-node cluster with `arguments`.
     pub(crate) fn cluster(&self, arguments: &str) -> Process {
         self.run(&format!("--port {} {arguments}", self.port))
+    }
+
+    /// Runs the demo with the default log filter. Returns its success and output.
+    pub(crate) fn demo(&self, mode: &str) -> (bool, String) {
+        let mut command = Command::new(example());
+        command.args(["--port", &self.port.to_string(), "--mode", mode, "--dir", "data", "--demo"]);
+        command.env_remove("SIXBELLS_LOG");
+        self.spawn(command).finish()
     }
 
     /// Runs the cluster with a standard output that nobody reads. Returns its success and errors.
@@ -93,7 +101,7 @@ impl Sandbox {
     pub(crate) fn spawn(&self, mut command: Command) -> Process {
         let (reader, writer) = io::pipe().unwrap();
         command.current_dir(self.dir()).env("TMPDIR", self.dir());
-        command.env("SIXBELLS_LOG", "off").env("RUST_BACKTRACE", "0");
+        command.env("RUST_BACKTRACE", "0");
         command.stdin(Stdio::piped()).stdout(writer.try_clone().unwrap()).stderr(writer);
         let child = {
             let _guard = SOCKETS.lock().unwrap();
