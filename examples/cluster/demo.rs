@@ -29,6 +29,8 @@ use crate::{
 };
 
 const KEYS: i64 = 20;
+/// The leader is killed only after this many acknowledged writes, so that it has data to lose.
+const WRITES_BEFORE_KILL: u64 = 40;
 /// Delay between a client's requests, which keeps the history small enough to check quickly.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -58,8 +60,12 @@ pub(crate) async fn run(cluster: &mut Cluster, clients: u64) -> anyhow::Result<(
         let (client, worker) = (cluster.client().await?, recorder.worker(number));
         tasks.spawn(client_loop(client, worker, load.clone(), number));
     }
-    sleep(Duration::from_secs(2)).await;
+    let has_load =
+        async |_: &mut Cluster| load.acknowledged.load(Ordering::Relaxed) >= WRITES_BEFORE_KILL;
+    cluster.wait_until("the first writes are acknowledged", has_load).await?;
 
+    // On a busy machine, the leader may have changed in the meantime.
+    let leader = cluster.wait_for_leader(&client).await?;
     let before = load.acknowledged.load(Ordering::Relaxed);
     cluster.kill(leader).await?;
     let killed = Instant::now();
@@ -71,17 +77,14 @@ pub(crate) async fn run(cluster: &mut Cluster, clients: u64) -> anyhow::Result<(
     outln!("node {successor} is the new leader");
 
     cluster.restart(leader)?;
-    outln!("restarted node {leader} from its data directory");
-    sleep(Duration::from_secs(2)).await;
+    // Wiping another node any earlier would leave the cluster without a majority.
+    cluster.wait_for_catch_up(&client, leader).await?;
+    outln!("restarted node {leader} from its data directory, and it has caught up");
 
     let third = cluster.ids().find(|id| ![leader, successor].contains(id));
     cluster.wipe(third.unwrap_or(leader)).await?;
-    let wiped = Instant::now();
-    while !cluster.report_healing(&client).await {
-        cluster.check_running()?;
-        ensure!(wiped.elapsed() < Duration::from_secs(60), "the node did not heal within 60 s");
-        sleep(Duration::from_millis(50)).await;
-    }
+    let has_healed = async |cluster: &mut Cluster| cluster.report_healing(&client).await;
+    cluster.wait_until("the wiped node has healed", has_healed).await?;
 
     load.stop.store(true, Ordering::Relaxed);
     while tasks.join_next().await.transpose()?.is_some() {}

@@ -11,6 +11,7 @@ use sixbells::{Client, ClientConfig, Mode, Status};
 use tokio::{
     io::AsyncReadExt,
     process::{Child, Command},
+    time::Instant,
 };
 
 use crate::{
@@ -43,6 +44,9 @@ pub(crate) fn make_secret(dir: &Path) -> anyhow::Result<()> {
 
 /// A leader is reported only if a majority has responded to it within this time.
 const QUORUM_CONTACT_MAX_AGE: Duration = Duration::from_secs(1);
+
+/// How long [`Cluster::wait_until`] waits.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster's data directory: either `--dir`, or a temporary directory deleted on exit.
 pub(crate) enum DataDir {
@@ -279,6 +283,39 @@ impl Cluster {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         anyhow::bail!("no leader was elected within 30 s")
+    }
+
+    /// Polls `condition` until it holds. Fails after [`WAIT_MAX`], or if a node exits.
+    pub(crate) async fn wait_until(
+        &mut self,
+        description: &str,
+        mut condition: impl AsyncFnMut(&mut Self) -> bool,
+    ) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_MAX;
+        while !condition(self).await {
+            self.check_running()?;
+            anyhow::ensure!(Instant::now() < deadline, "timed out waiting until {description}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until node `id` has applied everything that the leader has committed so far.
+    pub(crate) async fn wait_for_catch_up(
+        &mut self,
+        client: &Client<Kv>,
+        id: u64,
+    ) -> anyhow::Result<()> {
+        let mut target = None;
+        self.wait_until(&format!("node {id} has caught up"), async |cluster| {
+            // The target stays fixed, because a follower under load always lags a little.
+            if target.is_none() {
+                target = cluster.leader_status(client).await.and_then(|leader| leader.committed);
+            }
+            let status = client.status_of(cluster.addr(id)).await;
+            target.is_some() && status.is_ok_and(|status| status.applied >= target)
+        })
+        .await
     }
 
     async fn leader_status(&self, client: &Client<Kv>) -> Option<Status> {

@@ -192,6 +192,7 @@ fn demo_passes_twice_in_one_directory_and_logs_no_error() {
             let (success, output) = sandbox.demo(mode);
             assert!(success && output.contains("verdict: "), "{run} run:\n{output}");
             assert!(!output.contains("ERROR"), "{run} run:\n{output}");
+            assert!(!output.contains("after 0 acknowledged writes"), "{run} run:\n{output}");
         }
     }
 }
