@@ -199,7 +199,11 @@ fn write_response(result: Result<Option<String>, Error>) -> Response {
     match result {
         Ok(previous) => {
             let json = json!({ "previous": previous });
-            (Extension(json), format!("ok, was {previous:?}\n")).into_response()
+            let text = match previous {
+                Some(value) => format!("ok, previous value: {value}\n"),
+                None => "ok\n".to_owned(),
+            };
+            (Extension(json), text).into_response()
         }
         Err(error) => error_response(&error),
     }

@@ -58,11 +58,14 @@ fn keys_may_contain_slashes() {
     let sandbox = Sandbox::new();
     let _node = sandbox.single_node("strong");
 
-    assert_eq!(sandbox.http("PUT /kv/app/db/host", "db1"), (200, "ok, was None\n".into()));
+    assert_eq!(sandbox.http("PUT /kv/app/db/host", "db1"), (200, "ok\n".into()));
     assert_eq!(sandbox.http("GET /kv/app/db/host", ""), (200, "db1".into()));
     assert_eq!(sandbox.http("GET /kv/app%2Fdb%2Fhost", ""), (200, "db1".into()));
     assert_eq!(sandbox.http("GET /kv/app/db", ""), (404, "no such key\n".into()));
-    assert_eq!(sandbox.http("DELETE /kv/app/db/host", ""), (200, "ok, was Some(\"db1\")\n".into()));
+    assert_eq!(
+        sandbox.http("DELETE /kv/app/db/host", ""),
+        (200, "ok, previous value: db1\n".into())
+    );
 }
 
 #[test]
@@ -119,7 +122,7 @@ fn json_must_be_named_in_the_accept_header() {
     let delete = |accept| sandbox.http_accepting(accept, "DELETE /kv/a", "").2;
 
     for accept in ["*/*", "text/html,*/*;q=0.8", "application/json;q=0", "application/json-seq"] {
-        assert_eq!(delete(accept), "ok, was None\n", "{accept}");
+        assert_eq!(delete(accept), "ok\n", "{accept}");
     }
     for accept in ["text/html, application/json;q=0.9", "Application/JSON; charset=utf-8"] {
         assert_eq!(delete(accept), r#"{"previous":null}"#, "{accept}");
