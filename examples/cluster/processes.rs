@@ -353,22 +353,15 @@ impl Cluster {
         outln!("\nThree nodes are running. Node {leader} is the leader.");
         outln!("Their data is in {}.\n", self.data_dir());
 
-        outln!("Send requests to any of them:\n");
+        outln!("Send requests to any of them. The path / lists all routes.");
         outln!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(first));
-        outln!("  curl {}/kv/greeting", self.http_addr(second));
-        outln!("  curl {}/status\n", self.http_addr(first));
+        outln!("  curl {}/kv/greeting\n", self.http_addr(second));
 
-        outln!("A local read may be stale; see its Age header:\n");
-        outln!("  curl -i \"{}/kv/greeting?local\"\n", self.http_addr(second));
-
-        outln!(
-            "Check the cluster's health and diagnose problems. The last command builds the CLI:\n"
-        );
+        outln!("Check the cluster's health in a browser, or build and run the CLI:");
         outln!("  http://{}/ or http://{}/", self.admin_addr(first), self.admin_addr(second));
-        outln!("  curl {}/why", self.admin_addr(first));
         outln!("  cargo run --manifest-path cli/Cargo.toml -- why --at {}\n", self.addr(second));
 
-        outln!("Kill any one node, and the cluster stays available:\n");
+        outln!("Kill any one node, and the cluster stays available:");
         for (id, child) in self.ids().zip(&self.children) {
             let pid = child.as_ref().and_then(Child::id);
             outln!(
@@ -376,8 +369,8 @@ impl Cluster {
                 pid.map_or("?".into(), |pid| pid.to_string())
             );
         }
-        outln!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
-        outln!("To delete its data directory, and watch it rejoin under a new ID:\n\n  wipe 2\n");
+        outln!("\nType `start 2` here to restart node 2 from its data directory.");
+        outln!("Type `wipe 2` to delete that directory, and watch the node rejoin under a new ID.");
         self.print_how_to_stop();
     }
 
