@@ -1,4 +1,7 @@
 //! A key-value state machine. Its map is copy-on-write, so cloning it for a snapshot is O(1).
+//!
+//! It implements [`StateMachine`] by hand. Most services let `#[sixbells::state_machine]` generate
+//! the enums and the implementation, as in docs/tutorial.md.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
