@@ -1,7 +1,7 @@
 # Prometheus alert rules. Where etcd has an equivalent alert, the threshold matches etcd's.
 #
-# Each cluster needs its own scrape job, with `sixbells` in the job name (see docs/deploy.md). If the
-# nodes are far apart, raise the thresholds for write and network latency.
+# Each cluster needs its own scrape job, with `sixbells` in the job name (see docs/monitoring.md).
+# If the nodes are far apart, raise the thresholds for write and network latency.
 #
 # The admin endpoint exports latencies as histograms, while most application recorders export summaries.
 # The rules support both.

@@ -31,7 +31,7 @@ PAYMENTS_PER_SECOND = 100
 # More than the 4,096 writes that a node accepts at once.
 BURST_CALLERS = 6_000
 PAYMENTS_PER_CALLER = 5
-# What the sizing rule adds for each HTTP connection.
+# The allowance for each HTTP connection of the example's own server.
 CONNECTION_KIB = 25
 
 

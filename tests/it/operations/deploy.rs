@@ -107,7 +107,7 @@ async fn each_command_of_a_failed_batch_counts_as_a_failed_proposal() {
 /// default of a minute, that range has too few samples, and the panels of rates stay empty.
 #[test]
 fn the_manual_scrapes_as_often_as_the_dashboard_needs() {
-    assert!(read_repo_file("docs/deploy.md").contains("\n    scrape_interval: 15s"));
+    assert!(read_repo_file("docs/monitoring.md").contains("\n    scrape_interval: 15s"));
 }
 
 /// Alerts must also fire for a service that installs its own metrics recorder. Most recorders
