@@ -3,9 +3,17 @@
 //! The leader defers a commit index update, in case it has entries to send with it; see
 //! [`pipeline`](crate::strong::raft::pipeline). A read that follows a write would wait out that
 //! delay, although the read index has already told the follower what is committed.
+//!
+//! # Invariants
+//!
+//! - Only a read index that is known to be committed is used; see [`advances`].
+//! - The follower may hold an older leader's entries at or below the read index. They are not
+//!   committed, because openraft commits no further than the entries that it has accepted from the
+//!   current leader.
 
 use openraft::{async_runtime::watch::WatchReceiver, raft::AppendEntriesRequest};
 
+use super::rules::advances;
 use crate::{
     runtime::Runtime,
     strong::{
@@ -48,14 +56,6 @@ pub(super) async fn advance_to<R: Runtime>(ctx: &NodeContext<R>, read_index: Log
     };
     // If this fails, the read waits for the leader's own update.
     drop(ctx.raft.append_entries(heartbeat).await);
-}
-
-/// Whether `read_index` is known to be committed, and is beyond the local commit index.
-///
-/// A read index is either the leader's commit index or the first entry of its term, which may not
-/// be committed yet. It cannot be that entry if it follows another of the same term.
-fn advances(read_index: LogId, committed: LogId) -> bool {
-    read_index.term == committed.term && read_index.index > committed.index
 }
 
 #[cfg(test)]

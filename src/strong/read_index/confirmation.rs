@@ -10,12 +10,19 @@
 //!   Raft core, because openraft's metrics can lag behind a vote that has been granted.
 //! - A confirmation serves only its own request. It may be older than any other read, so it also
 //!   renews no lease, and tells the failure detector nothing.
-
-use std::collections::BTreeSet;
+//!
+//! # Membership changes
+//!
+//! The two nodes must be a majority of every voter set in the leader's latest configuration. The
+//! leader has committed an entry of its term, so the first later leader is elected with that
+//! configuration or an adjacent one. Its voters therefore include one of the two nodes, and both
+//! were still in the leader's term after the read started. So no later leader existed then.
+//! `tests/model` checks this argument against [`rules`].
 
 use openraft::Membership;
 use serde::{Deserialize, Serialize};
 
+use super::rules;
 use crate::{
     error::Error,
     runtime::{
@@ -27,7 +34,7 @@ use crate::{
         context::NodeContext,
         raft::{errors, types::log_id_from_raft},
     },
-    types::{ids::LogId, quorum::is_quorum},
+    types::ids::LogId,
 };
 
 /// The body of a request for a read index. Older builds send none, and ignore it.
@@ -77,20 +84,20 @@ impl Confirmation {
 
     /// Whether this proves that the leader's commit index covers every acknowledged write.
     fn confirms(&self, leader: &LeaderState<'_>) -> bool {
-        // A leader knows the true commit index only once it has committed an entry of its own term.
-        if self.term != leader.term || leader.committed.term != leader.term {
-            return false;
-        }
-
         let disk_id = leader.membership.get_node(&self.node_id).map(|member| member.disk);
         if disk_id != Some(self.disk_id) {
             return false;
         }
 
-        let confirmed = BTreeSet::from([leader.node_id, self.node_id]);
-        // Injected bug `MinorityConfirms`: accept any follower's confirmation.
-        is_quorum(leader.membership.get_joint_config(), &confirmed)
-            || bug_injected(Bug::MinorityConfirms)
+        let voter_sets = if !bug_injected(Bug::MinorityConfirms) {
+            leader.membership.get_joint_config().as_slice()
+        } else {
+            // Injected bug `MinorityConfirms`: accept any follower's confirmation.
+            &[]
+        };
+        let LeaderState { node_id, term, committed, .. } = *leader;
+        let leader = rules::Leader { node_id, term, committed, voter_sets };
+        rules::confirms(&leader, self.node_id, self.term)
     }
 }
 

@@ -3,7 +3,8 @@
 //! `barrier` implements the protocol. The other files make it cheaper: concurrent reads share a
 //! read index (`batcher`), and a distant leader overlaps its heartbeats (`rounds`). A follower's
 //! request confirms the leader (`confirmation`), is repeated if the response is late (`hedge`), and
-//! tells the follower what is committed (`commit_index`).
+//! tells the follower what is committed (`commit_index`). `rules` holds the decisions of a
+//! follower's read, which a model checks.
 
 pub(super) mod barrier;
 mod batcher;
@@ -11,3 +12,4 @@ mod commit_index;
 pub(super) mod confirmation;
 mod hedge;
 mod rounds;
+mod rules;

@@ -5,10 +5,7 @@ use std::{collections::BTreeSet, thread::available_parallelism};
 use stateright::{Checker, CheckerBuilder, HasDiscoveries, Model};
 
 use super::{Bootstrap, FOUNDERS_STAY, Guard, ONE_CLUSTER_PER_DISK, ONE_HISTORY, RIGHT_BACKUP};
-
-fn bound(name: &str, default: u8) -> u8 {
-    std::env::var(name).map_or(default, |value| value.parse().expect("a small number"))
-}
+use crate::bound;
 
 fn without(removed: &[Guard]) -> Bootstrap {
     Bootstrap {
