@@ -18,8 +18,13 @@
 //!
 //! # Invariants
 //!
-//! - Requests are sent, and results are returned, in openraft's order.
-//! - A request is dropped only if it is empty and a later request supersedes it.
+//! - Requests are sent, and results are returned, in openraft's order. The transport must deliver
+//!   them in that order too. Otherwise openraft could see a conflict at an entry that has just been
+//!   acknowledged, which it treats as a lost log.
+//! - A request is dropped only if it is empty and a later request supersedes it. That makes no
+//!   reply look fresher than it is, because openraft credits a reply with the sending time of the
+//!   earliest request that ends at the same entry.
+//! - A success acknowledges only the last entry of the request as it was sent.
 //! - The stream ends with the first reply that is not a full success. openraft then works out what
 //!   the follower needs, and starts a new stream.
 

@@ -9,6 +9,7 @@
 //!
 //! - A round reads the commit index and sends its heartbeats after all of its reads have started.
 //! - A round counts only replies to its own heartbeats, and needs a majority of each voter set.
+//! - The heartbeats name no previous entry, so they cannot change a follower's log.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

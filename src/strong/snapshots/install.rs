@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - openraft only gets snapshots that this node has decoded successfully.
-//! - A snapshot is durable before the log is truncated for it.
+//! - A snapshot is durable before the log is truncated for it. The node enters the sender's term
+//!   before it looks for a conflict, so a deposed leader cannot add one afterwards.
 //! - A snapshot is acknowledged only once the entries that it covers would survive a crash.
 //! - A resent final chunk gets the original response, so a lost response does not restart the
 //!   transfer.
