@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Regenerates the images in this directory. Needs Chromium (or $CHROMIUM) and Python 3.
+# Regenerates the images in this directory. Needs Chromium (or $CHROMIUM) and Python 3 with Pillow.
 set -euo pipefail
 
 images=$(cd "$(dirname "$0")" && pwd)
@@ -18,6 +18,12 @@ screenshot() {
 
 cargo jepsen contrast --store "$work"
 screenshot "$work/latest/contrast.html" contrast.png 1200,1410
+# Keep only the chart of the partition. Adjust the box if the report's layout changes.
+python3 - "$images/contrast.png" <<'EOF'
+import sys
+from PIL import Image
+Image.open(sys.argv[1]).crop((18, 692, 1782, 1530)).save(sys.argv[1], optimize=True)
+EOF
 
 # The history contains a stale read, so the checker must exit with 1.
 status=0
