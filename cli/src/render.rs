@@ -56,7 +56,7 @@ pub(crate) fn status(why: &Why) -> String {
         let _ = write!(out, " Cluster time is {time}.");
     }
     if !why.findings.is_empty() {
-        let _ = write!(out, " {}", problems_found(why.findings.len()));
+        let _ = write!(out, " {}", problems_found(why));
     }
     out.push('\n');
     out
@@ -137,7 +137,7 @@ fn members_without_snapshot(why: &Why, version: u32) -> BTreeSet<u64> {
 fn footer(why: &Why) -> String {
     let mut sentences = Vec::from_iter(active_version(why));
     if !why.findings.is_empty() {
-        sentences.push(problems_found(why.findings.len()));
+        sentences.push(problems_found(why));
     }
     if sentences.is_empty() { String::new() } else { format!("\n{}\n", sentences.join(" ")) }
 }
@@ -158,10 +158,16 @@ pub(crate) fn not_shown(why: &Why) -> String {
     out
 }
 
-/// Summarizes the findings in one sentence, which also explains the non-zero exit code.
-fn problems_found(count: usize) -> String {
+/// Names the findings, which explain the non-zero exit code. A brief problem may be gone by the
+/// time that the operator runs `sixbells why`.
+fn problems_found(why: &Why) -> String {
+    let count = why.findings.len();
     let noun = if count == 1 { "problem" } else { "problems" };
-    format!("Found {count} {noun}; run `sixbells why` for details.")
+    let mut out = format!("Found {count} {noun}; run `sixbells why` for details.");
+    for finding in &why.findings {
+        let _ = write!(out, "\n  - {}", one_line(&finding.summary));
+    }
+    out
 }
 
 /// Renders a header and aligned rows, sorted by their keys.
@@ -350,6 +356,19 @@ mod tests {
             for text in [status(&why), members(&why)] {
                 assert!(text.contains(expected), "{text}");
             }
+        }
+    }
+
+    #[test]
+    fn tables_name_each_problem() {
+        let mut why = diagnosis(10);
+        for summary in ["Node 2 is down.", "Node\n3"] {
+            let finding =
+                json!({ "cause": "member-down", "summary": summary, "evidence": [], "next": "" });
+            why.findings.push(serde_json::from_value(finding).unwrap());
+        }
+        for text in [status(&why), members(&why)] {
+            assert!(text.ends_with("\n  - Node 2 is down.\n  - Node\\n3\n"), "{text}");
         }
     }
 
