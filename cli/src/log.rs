@@ -1,12 +1,17 @@
 //! `sixbells log`: lists the commands in a data directory, one per line.
 
-use std::path::Path;
+use std::{
+    io::{IsTerminal, stdout},
+    path::Path,
+};
 
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 use sixbells::offline::{LogReader, LoggedCommand};
 
 use crate::{Cli, output, render::one_line};
+
+const HEADER: &str = "position (not the log index), time, method, arguments, request ID, key";
 
 #[derive(Serialize)]
 struct Line {
@@ -27,6 +32,10 @@ struct Line {
 pub(crate) fn print(cli: &Cli, data_dir: &Path) -> anyhow::Result<()> {
     let mut log = LogReader::open(data_dir)?;
     output::stream(|out| {
+        // Scripts rely on every line being a command.
+        if !cli.json && stdout().is_terminal() {
+            writeln!(out, "{HEADER}")?;
+        }
         while let Some(commands) = log.next_commands()? {
             for command in commands {
                 let line = Line::new(command)?;
