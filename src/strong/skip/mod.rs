@@ -108,9 +108,10 @@ impl SkipStartup {
         state: &SharedState<R>,
         disk: &Arc<dyn Disk>,
         log: &dyn LogStore,
+        catches_panics: bool,
     ) -> Result<Self, StartError> {
         let (cluster_id, boot_count) = ClusterMeta::read_id_and_boot_count(&**disk)?;
-        let journal = Arc::new(PanicJournal::open(disk, log.state(), boot_count));
+        let journal = Arc::new(PanicJournal::open(disk, log.state(), boot_count, catches_panics));
         let skipped = skip_files::read_skipped(&**disk)?;
         let pledged = skip_files::read_pledge(&**disk)?.filter(|id| !skipped.contains(id));
         let mut startup = Self { journal, data_name, skipped, undecided: None };
