@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::shard_name,
-    error::{CodedError, ErrorCode, legacy_display::reword},
+    error::{CodedError, ErrorCode, legacy_display::reword, legacy_messages::parse_recovery_hint},
     status::eventual::EventualStatus,
     types::{
         ids::{ClusterId, NodeId},
@@ -346,11 +346,18 @@ impl fmt::Display for Why {
         }
         for (number, finding) in (1..).zip(&self.findings) {
             let Finding { cause, summary, evidence, next } = finding;
+            // A forced recovery can lose data, so the reader must see the safe next step first.
+            let (last_resort, evidence): (Vec<_>, Vec<_>) =
+                evidence.iter().partition(|line| parse_recovery_hint(line).is_some());
+
             writeln!(f, "\n{number}. {}", printable(summary))?;
-            evidence
-                .iter()
-                .try_for_each(|line| writeln!(f, "   - {}", printable(&reword(line))))?;
+            for line in evidence {
+                writeln!(f, "   - {}", printable(&reword(line)))?;
+            }
             writeln!(f, "   Next: {}", printable(next))?;
+            for line in last_resort {
+                writeln!(f, "   {}", printable(&view::capitalize(&reword(line))))?;
+            }
             writeln!(f, "   More: docs/runbook.md#{cause}")?;
         }
         Ok(())

@@ -584,6 +584,20 @@ fn quorum_loss_includes_recovery_instructions() {
     assert_eq!(why(&survivors, &[down(1), down(3)]).who_leads(), "The cluster has no leader");
 }
 
+#[test]
+fn forced_recovery_is_shown_below_the_next_step() {
+    let mut survivors = vec![report(2)];
+    clear_leader(&mut survivors);
+    survivors[0].recovery =
+        Some(Recovery { lost: vec![1, 3], last: LogId { term: 5, index: 900 } });
+
+    let text = why(&survivors, &[down(1), down(3)]).to_string();
+
+    let (above, below) = text.split_once("Next: Restart those nodes").unwrap();
+    assert!(!above.contains("SIXBELLS_RECOVER"), "{text}");
+    assert!(below.contains("Last resort: ") && below.contains("SIXBELLS_RECOVER=1,3@"), "{text}");
+}
+
 /// A supervisor restarts the lost nodes on empty disks, so they respond to the admin command.
 #[test]
 fn recovery_instructions_appear_once_if_lost_nodes_restart_empty() {
