@@ -57,8 +57,7 @@ pub(crate) struct SimArgs {
     /// Comma-separated cluster sizes, of which each seed picks one. Default: 1 to 7, most often 3.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: Vec<u64>,
-    /// Comma-separated faults to inject. Default: a random subset for each seed.
-    #[arg(long, value_delimiter = ',', value_parser = parse_fault)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_fault, help = nemesis_help())]
     nemesis: Vec<AnyKind>,
     /// Run the nodes as replicas, and also wipe and remount their volumes. Leaves out the faults
     /// that need an operator or change an address.
@@ -122,6 +121,15 @@ impl AnyKind {
             Self::Slow(kind) => kind.name(),
         }
     }
+}
+
+fn nemesis_help() -> String {
+    let basic = Kind::ALL.iter().map(|kind| kind.name());
+    let names: Vec<&str> = basic.chain(SlowKind::ALL.map(SlowKind::name)).collect();
+    format!(
+        "Comma-separated faults to inject: any of {}. Default: a random subset for each seed",
+        names.join(", ")
+    )
 }
 
 fn parse_fault(name: &str) -> Result<AnyKind, String> {
