@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::{BadArguments, shutdown_signal};
 use crate::{
     contrast::{Contrast, Finding, Setting, page, processes, scenario, table},
-    outln,
+    errln, outln,
     report::Exit,
     sim::{Kind, campaign::seeds},
     store::RunFolder,
@@ -87,6 +87,7 @@ struct ScheduleArgs {
 
 /// Runs the command.
 pub(crate) fn run(args: &ContrastArgs) -> anyhow::Result<Exit> {
+    errln!("running the workload in strong and in eventual mode; this can take a minute");
     match &args.schedule {
         Some(schedule) => run_schedule(args, schedule),
         None => run_scenario(args),
@@ -165,7 +166,9 @@ fn print_verdict(outcome: &Finding, folder: &RunFolder, replay: &str) -> Exit {
         Exit::Unknown => "unknown",
         Exit::BadArguments | Exit::HarnessFailure => "not evidence",
     };
-    outln!("{}: {outcome}", ColorChoice::detect().verdict(word));
+    // The report has usually just shown a history that is not linearizable.
+    let note = if exit == Exit::Valid { "; only strong mode promises linearizability" } else { "" };
+    outln!("{}: {outcome}{note}", ColorChoice::detect().verdict(word));
     exit
 }
 

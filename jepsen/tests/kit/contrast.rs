@@ -99,6 +99,8 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
 
     let lines: Vec<_> = output.lines().collect();
     assert!(lines.len() <= 40, "{output}");
+    let verdict = lines.iter().find(|line| line.starts_with("valid: ")).unwrap();
+    assert!(verdict.ends_with("only strong mode promises linearizability"), "{output}");
     let [.., strong, eventual] = lines[..] else { panic!("{output}") };
     assert!(strong.starts_with("Choose strong") && eventual.starts_with("Choose eventual"));
 
