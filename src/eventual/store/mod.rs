@@ -6,9 +6,12 @@
 
 pub(super) mod snapshot_file;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    any::Any,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use tokio::sync::oneshot;
@@ -94,42 +97,72 @@ impl<R: Runtime> ProtocolStore<R> {
         &self,
         change: impl FnOnce(&mut ProtocolState) -> Result<T, ProtocolError>,
     ) -> Result<T, Error> {
-        self.ctx.ensure_running()?;
-        let mut protocol = self.protocol();
-        // The previous holder of the lock may have stopped the node.
-        self.ctx.ensure_running()?;
-        protocol.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
-
+        // Every application compiles this function once per closure, so keep it short.
+        let mut protocol = self.lock_if_running()?;
         let result = catch_unwind(|| {
             let value = change(&mut protocol)?;
             self.rebuild_if_needed(&mut protocol).map(|()| value)
         });
 
-        let reason = match result {
+        match result {
             Ok(Ok(value)) => {
-                // `change` may have captured a state for the periodic divergence check.
-                if let Some(state) = protocol.take_state_to_hash() {
-                    protocol.tentative().hashes().spawn_hash::<R>(state.count, || state.replay());
-                }
-                if let Some(state) = protocol.take_minute_state() {
-                    let timed = &protocol.tentative().hashes().timed;
-                    timed.spawn_hash::<R>(state.count, || state.replay());
-                }
-                return Ok(value);
+                Self::hash_captured_states(&mut protocol);
+                Ok(value)
             }
-            Ok(Err(fault)) => ErrorCode::Unknown.with_message(fault.to_string()),
-            Err(payload) => {
-                self.ctx.record_panic(&*payload);
-                let command = payload_command(&*payload).map(|command| format!(" on {command}"));
-                ErrorCode::Panicked.with_message(format!(
-                    "{PANICKED}{}. See docs/runbook.md#apply-panicked",
-                    command.unwrap_or_default()
-                ))
-            }
-        };
+            Ok(Err(violation)) => Err(self.halt_on_violation(&violation, protocol)),
+            Err(payload) => Err(self.halt_on_panic(&*payload, protocol)),
+        }
+    }
 
+    /// Locks the protocol state, and tells it which operations have become durable.
+    fn lock_if_running(&self) -> Result<MutexGuard<'_, ProtocolState>, Error> {
+        self.ctx.ensure_running()?;
+        let mut protocol = self.protocol();
+        // The previous holder of the lock may have stopped the node.
+        self.ctx.ensure_running()?;
+        protocol.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
+        Ok(protocol)
+    }
+
+    /// Starts hashing the states that a change has captured for the periodic divergence check.
+    fn hash_captured_states(protocol: &mut ProtocolState) {
+        if let Some(state) = protocol.take_state_to_hash() {
+            protocol.tentative().hashes().spawn_hash::<R>(state.count, || state.replay());
+        }
+        if let Some(state) = protocol.take_minute_state() {
+            let timed = &protocol.tentative().hashes().timed;
+            timed.spawn_hash::<R>(state.count, || state.replay());
+        }
+    }
+
+    #[cold]
+    fn halt_on_violation(
+        &self,
+        violation: &ProtocolError,
+        protocol: MutexGuard<'_, ProtocolState>,
+    ) -> Error {
+        self.halt(ErrorCode::Unknown.with_message(violation.to_string()), protocol)
+    }
+
+    #[cold]
+    fn halt_on_panic(
+        &self,
+        payload: &(dyn Any + Send),
+        protocol: MutexGuard<'_, ProtocolState>,
+    ) -> Error {
+        self.ctx.record_panic(payload);
+        let command = payload_command(payload).map(|command| format!(" on {command}"));
+        let reason = ErrorCode::Panicked.with_message(format!(
+            "{PANICKED}{}. See docs/runbook.md#apply-panicked",
+            command.unwrap_or_default()
+        ));
+        self.halt(reason, protocol)
+    }
+
+    /// Stops the node before it releases the lock, so that no other task sees the untrusted state.
+    fn halt(&self, reason: CodedError, protocol: MutexGuard<'_, ProtocolState>) -> Error {
         self.ctx.halt_and_unlock(reason.clone(), protocol);
-        Err(Error::Stopped(reason.text))
+        Error::Stopped(reason.text)
     }
 
     /// Like [`with_protocol`](Self::with_protocol), for a closure that only reads and cannot fail.
