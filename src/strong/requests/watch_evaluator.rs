@@ -35,19 +35,10 @@ use crate::{
 /// How long to evaluate queries before sleeping. Requests wait meanwhile.
 const TIME_SLICE: Duration = Duration::from_micros(250);
 
-/// The ratio of sleep time to evaluation time in a round.
-const ROUND_SLEEP_RATIO: u32 = 15;
-
-/// The same ratio for a relaxed round.
-const RELAXED_SLEEP_RATIO: u32 = 63;
-
 /// How many rounds in a row must find no change before the next ones are relaxed.
 const ROUNDS_UNTIL_RELAXED: u32 = 4;
 
-/// The same ratio for woken queries.
-const WAKE_SLEEP_RATIO: u32 = 3;
-
-/// For how long woken queries may exceed their share.
+/// How long to evaluate woken queries before sleeping.
 const WAKE_BURST: Duration = Duration::from_millis(1);
 
 /// The bounds on a sleep, which delays watch events.
@@ -64,6 +55,34 @@ const NOTIFY_BATCH: usize = 64;
 pub(crate) struct WatchEvaluator<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prune_requested: Notify,
+}
+
+/// A kind of evaluation, which sleeps in proportion to its work so that it keeps to its share of a
+/// core.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Schedule {
+    /// The queries that commands and timers have woken.
+    Woken,
+    /// A round that may be the only way to find a change.
+    Round,
+    /// A round while the wakes find every change.
+    RelaxedRound,
+}
+
+impl Schedule {
+    /// Returns the ratio of sleep time to evaluation time.
+    fn sleep_ratio(self) -> u32 {
+        match self {
+            Self::Woken => 3,         // 1/4 of a core
+            Self::Round => 15,        // 1/16
+            Self::RelaxedRound => 63, // 1/64
+        }
+    }
+
+    /// Returns how long to sleep after evaluating queries for `busy`.
+    fn sleep_after(self, busy: Duration) -> Duration {
+        (busy * self.sleep_ratio()).clamp(SLEEP_MIN, SLEEP_MAX)
+    }
 }
 
 /// The progress of the rounds.
@@ -128,14 +147,14 @@ impl<R: Runtime> WatchEvaluator<R> {
             let Some(evaluation) = self.watches().next_woken() else {
                 self.watches().woken.notified().await;
                 // The time without work counts as sleep.
-                busy = busy.saturating_sub(started.elapsed() / WAKE_SLEEP_RATIO);
+                busy = busy.saturating_sub(started.elapsed() / Schedule::Woken.sleep_ratio());
                 continue;
             };
 
             self.evaluate(evaluation).await;
             busy += started.elapsed();
             if busy >= WAKE_BURST {
-                R::sleep((mem::take(&mut busy) * WAKE_SLEEP_RATIO).min(SLEEP_MAX)).await;
+                R::sleep(Schedule::Woken.sleep_after(mem::take(&mut busy))).await;
             }
         }
     }
@@ -152,9 +171,7 @@ impl<R: Runtime> WatchEvaluator<R> {
             }
 
             if has_worked || started.elapsed() >= TIME_SLICE {
-                let ratio =
-                    if self.is_relaxed(&rounds) { RELAXED_SLEEP_RATIO } else { ROUND_SLEEP_RATIO };
-                let sleep = (started.elapsed() * ratio).clamp(SLEEP_MIN, SLEEP_MAX);
+                let sleep = self.round_schedule(&rounds).sleep_after(started.elapsed());
                 rounds.slept += sleep;
                 R::sleep(sleep).await;
                 continue;
@@ -171,14 +188,18 @@ impl<R: Runtime> WatchEvaluator<R> {
             }
 
             // Let the response to the write and the woken notifications leave first.
-            if self.is_relaxed(&rounds) {
+            if self.round_schedule(&rounds) == Schedule::RelaxedRound {
                 R::sleep(SLEEP_MIN).await;
             }
         }
     }
 
-    fn is_relaxed(&self, rounds: &Rounds) -> bool {
-        rounds.ended_since_change >= ROUNDS_UNTIL_RELAXED && self.watches().uses_wakes()
+    fn round_schedule(&self, rounds: &Rounds) -> Schedule {
+        if rounds.ended_since_change >= ROUNDS_UNTIL_RELAXED && self.watches().uses_wakes() {
+            Schedule::RelaxedRound
+        } else {
+            Schedule::Round
+        }
     }
 
     /// Evaluates one query that is due and one of the round, so that neither kind can starve the
