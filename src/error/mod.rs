@@ -124,6 +124,8 @@ impl Error {
             | Error::TooLarge(_)
             | Error::NotYet(_)
             | Error::Refused(_) => true,
+            // This is the only variant whose text matters, because a released variant cannot gain
+            // a field. Express any further distinction through the choice of variant.
             Error::Stopped(coded) => suffix::has_unsent_marker(coded),
             Error::Unknown(_) | Error::SessionExpired => false,
         }
