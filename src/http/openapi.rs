@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::{Action, Api};
 use crate::{
     machine::StateMachine,
-    schema::json::{Components, Method, Signatures, pascal_case},
+    schema::json::{ComponentId, Components, Method, Signatures, pascal_case},
 };
 
 const DESCRIPTION: &str = "Send a unique Idempotency-Key with each command. After 502, 503, 504 or \
@@ -81,8 +81,7 @@ fn operation(
     method: Method<'_>,
     note: Option<(&str, bool)>,
 ) -> Value {
-    // The spaces keep these IDs apart from those of the application's types.
-    let failure = components.define("Api Failure", |_| {
+    let failure = components.define(ComponentId::ApiFailure, |_| {
         let properties = json!({
             "code": { "type": "string" },
             "message": { "type": "string" },
@@ -97,7 +96,7 @@ fn operation(
     });
 
     if let Some(error) = error {
-        let error = components.define(&format!("{} Failure ", pascal_case(name)), |_| {
+        let error = components.define(ComponentId::MethodFailure(pascal_case(name)), |_| {
             let properties = json!({
                 "code": { "type": "string", "const": "application" },
                 "error": error,

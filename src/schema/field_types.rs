@@ -172,6 +172,7 @@ impl Schema {
 fn kind_name(ty: &Type) -> &str {
     match ty {
         Type::Plain(name) => name,
+        Type::FormattedText(_) => "text",
         Type::Maybe(_) => "option",
         Type::List(_) => "list",
         Type::Set(_) => "set",
@@ -185,7 +186,7 @@ fn kind_name(ty: &Type) -> &str {
 }
 
 /// Returns the types directly inside `ty`, each with its field or variant name, if it has one.
-fn parts(ty: &Type) -> Vec<(&str, &Type)> {
+pub(super) fn parts(ty: &Type) -> Vec<(&str, &Type)> {
     match ty {
         Type::Maybe(inner) | Type::List(inner) | Type::Set(inner) => vec![("", inner)],
         Type::Map(key, value) | Type::Table(key, value, _) => vec![("", key), ("", value)],
@@ -195,9 +196,12 @@ fn parts(ty: &Type) -> Vec<(&str, &Type)> {
             serialized.map(|(name, field)| (name.as_str(), &field.value_type)).collect()
         }
         Type::Variants(variants) => variants.iter().map(|(name, ty)| (name.as_str(), ty)).collect(),
-        Type::Any | Type::Plain(_) | Type::Tagged(..) | Type::Named(_) | Type::Defaulted(_) => {
-            Vec::new()
-        }
+        Type::Any
+        | Type::Plain(_)
+        | Type::FormattedText(_)
+        | Type::Tagged(..)
+        | Type::Named(_)
+        | Type::Defaulted(_) => Vec::new(),
     }
 }
 

@@ -29,6 +29,8 @@ use serde::{
     },
 };
 
+use super::trace::{Purpose, UNKNOWN_NAME};
+
 /// The `expecting` message by which the tracer recognizes a `Table`.
 pub(crate) const TABLE_EXPECTING: &str = "the rows of a table";
 
@@ -211,9 +213,7 @@ pub(super) struct TracerState {
     pub(super) result: Option<TypeProbeResult>,
     /// Whether a panic would abort the process. If so, user code never receives a sample.
     pub(super) panic_aborts: bool,
-    /// Whether to try more samples than a stored schema may depend on: more strings, other strings
-    /// after a failed conversion, and values for opaque types.
-    pub(super) is_thorough: bool,
+    pub(super) purpose: Purpose,
     /// The name of the Rust type at the target of the latest `Kind` probe.
     pub(super) target_type: Name,
     /// Whether the probe targets a table key in its stored form, which is not human-readable.
@@ -298,7 +298,7 @@ impl TracerState {
         self.depth -= 1;
 
         // A conversion such as `try_from` rejects a sample after its visitor has accepted it.
-        if self.is_thorough && path.is_none() && result.is_err() {
+        if self.purpose.is_thorough() && path.is_none() && result.is_err() {
             self.reject_choice();
         }
         self.next_choice = None;
@@ -536,7 +536,8 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Primitive("text"), visitor_type_names::<V>())?;
-        let count = if self.state.is_thorough { SAMPLE_STRINGS.len() } else { STORED_STRINGS };
+        let count =
+            if self.state.purpose.is_thorough() { SAMPLE_STRINGS.len() } else { STORED_STRINGS };
         let index = self.state.choose(type_name::<V>(), count);
         // A visitor may also have been offered opaque samples, of which there are more.
         let result = visitor.visit_str(SAMPLE_STRINGS[index.min(count - 1)]);
@@ -717,7 +718,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Any, visitor_type_names::<V>())?;
-        if self.path.is_none() && self.state.is_thorough && !self.state.panic_aborts {
+        if self.path.is_none() && self.state.purpose.is_thorough() && !self.state.panic_aborts {
             return self.opaque_sample(visitor);
         }
 
@@ -725,9 +726,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         let Some(TypeProbe::Tag(tag)) = self.probe_at_target().filter(|_| is_tagged) else {
             return Err(TracerError::Other);
         };
-        let map = de::value::MapDeserializer::new(
-            tag.map(|tag| (tag, super::trace::UNKNOWN_NAME)).into_iter(),
-        );
+        let map = de::value::MapDeserializer::new(tag.map(|tag| (tag, UNKNOWN_NAME)).into_iter());
         self.state.finish_with_outcome(visitor.visit_map(map))
     }
 

@@ -55,6 +55,32 @@ const STRING_FORMATS: [(&str, &str, &str); 9] = [
 
 type Name = &'static str;
 
+/// What a schema is traced for. Each purpose adds detail to the one before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// Nodes store and exchange the schema, so it must never change. See [`Schema::of`].
+    #[default]
+    Stored,
+    /// Tries more samples: more strings, other strings after a failed conversion, and values for
+    /// opaque types. See [`Schema::thorough`].
+    Thorough,
+    /// Also separates types whose JSON forms differ. See [`Schema::exact`].
+    Exact,
+    /// Also names enums with `tag`, type arguments, and the formats of strings. No other build
+    /// would understand the result.
+    OpenApi,
+}
+
+impl Purpose {
+    pub(super) fn is_thorough(self) -> bool {
+        self >= Self::Thorough
+    }
+
+    fn is_exact(self) -> bool {
+        self >= Self::Exact
+    }
+}
+
 /// Walks a type depth-first, and builds its schema from the results of probes.
 struct SchemaTracer<'a> {
     /// Calls the root type's `deserialize` to run the current probe at the given path.
@@ -63,13 +89,8 @@ struct SchemaTracer<'a> {
     path: Vec<PathStep>,
     /// The visitors along the current path, to detect recursion through newtypes and collections.
     visitors: Vec<Name>,
-    /// Maps each Rust type name, with its serde name if `is_exact`, to its name in the schema.
+    /// Maps each Rust type name, with its serde name in an exact schema, to its name in the schema.
     schema_names: BTreeMap<(Name, Name), String>,
-    /// See [`Schema::exact`].
-    is_exact: bool,
-    /// Whether to name enums with `tag`, type arguments, and the formats of strings, as in
-    /// `text uuid`. No other build would understand the result.
-    is_for_openapi: bool,
     /// The name of each struct that has an optional field, and a path to it.
     structs_with_defaults: Vec<(String, Vec<PathStep>)>,
     schema: Schema,
@@ -84,7 +105,7 @@ impl Schema {
     /// Like [`of`](Self::of), but tries more samples to find the required fields, and marks those
     /// that stay undecided. A node must not store the result.
     pub fn thorough<T: DeserializeOwned>() -> Self {
-        SchemaTracer::thorough(&probe_at::<T>).trace()
+        SchemaTracer::new(&probe_at::<T>, Purpose::Thorough).trace()
     }
 
     /// Like [`thorough`](Self::thorough), but tells [`SystemTime` from `Duration`](super::std_time),
@@ -92,9 +113,7 @@ impl Schema {
     ///
     /// The result must not be compared with a stored schema.
     pub(super) fn exact<T: DeserializeOwned>() -> Self {
-        let mut tracer = SchemaTracer::thorough(&probe_at::<T>);
-        tracer.is_exact = true;
-        tracer.trace()
+        SchemaTracer::new(&probe_at::<T>, Purpose::Exact).trace()
     }
 
     /// Like [`exact`](Self::exact), but names the formats of strings, and gives each type the same
@@ -108,9 +127,7 @@ impl Schema {
         D: DeserializeOwned,
     {
         let probes = [probe_at::<A>, probe_at::<B>, probe_at::<C>, probe_at::<D>];
-        let mut tracer = SchemaTracer::thorough(&probes[0]);
-        tracer.is_exact = true;
-        tracer.is_for_openapi = true;
+        let mut tracer = SchemaTracer::new(&probes[0], Purpose::OpenApi);
         probes.each_ref().map(|probe| {
             tracer.deserialize_root = probe;
             Self { root: tracer.trace_current(""), ..tracer.schema.clone() }
@@ -118,7 +135,7 @@ impl Schema {
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
-        let mut tracer = SchemaTracer::new(&probe_at::<T>);
+        let mut tracer = SchemaTracer::new(&probe_at::<T>, Purpose::Stored);
         tracer.state.panic_aborts = panic_aborts;
         tracer.trace()
     }
@@ -137,8 +154,7 @@ pub(crate) enum Transparency {
 
 impl Transparency {
     pub(crate) fn of<T: DeserializeOwned>() -> Self {
-        let mut tracer = SchemaTracer::new(&probe_at::<T>);
-        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
+        let mut tracer = SchemaTracer::new(&probe_at::<T>, Purpose::Stored);
         if tracer.trace().has_opaque_type() {
             Self::Opaque
         } else if tracer.state.has_custom_code {
@@ -204,7 +220,10 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
         let value = deserialize_at::<T>(state, path);
         values.borrow_mut().extend(value);
     };
-    SchemaTracer::new(&deserialize_root).sample_variants();
+    let mut tracer = SchemaTracer::new(&deserialize_root, Purpose::Stored);
+    // Only tests ask for samples, and they need them even at the risk of an abort.
+    tracer.state.panic_aborts = false;
+    tracer.sample_variants();
     values.into_inner()
 }
 
@@ -217,7 +236,7 @@ pub(super) fn matching_variants<T: DeserializeOwned>(is_match: fn(&T) -> bool) -
             names.borrow_mut().insert(name.to_owned());
         }
     };
-    SchemaTracer::thorough(&deserialize_root).sample_variants();
+    SchemaTracer::new(&deserialize_root, Purpose::Thorough).sample_variants();
     names.into_inner()
 }
 
@@ -243,7 +262,7 @@ pub(super) fn minimal_samples<T: Serialize + DeserializeOwned>() -> (Schema, Vec
             encoded.replace(to_bytes(&value));
         }
     };
-    let mut tracer = SchemaTracer::new(&probe_at::<T>);
+    let mut tracer = SchemaTracer::new(&probe_at::<T>, Purpose::Stored);
     let schema = tracer.trace();
     tracer.deserialize_root = &encode_root;
 
@@ -260,26 +279,19 @@ pub(super) fn minimal_samples<T: Serialize + DeserializeOwned>() -> (Schema, Vec
 }
 
 impl<'a> SchemaTracer<'a> {
-    fn new(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep])) -> Self {
+    fn new(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep]), purpose: Purpose) -> Self {
+        let mut state = TracerState::default();
+        state.purpose = purpose;
+        state.panic_aborts = cfg!(not(panic = "unwind"));
         Self {
             deserialize_root,
-            state: TracerState::default(),
+            state,
             path: Vec::new(),
             visitors: Vec::new(),
             schema_names: BTreeMap::new(),
-            is_exact: false,
-            is_for_openapi: false,
             structs_with_defaults: Vec::new(),
-            schema: Schema::default(),
+            schema: Schema { is_thorough: purpose.is_thorough(), ..Schema::default() },
         }
-    }
-
-    fn thorough(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep])) -> Self {
-        let mut tracer = Self::new(deserialize_root);
-        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
-        tracer.state.is_thorough = true;
-        tracer.schema.is_thorough = true;
-        tracer
     }
 
     fn trace(&mut self) -> Schema {
@@ -341,7 +353,7 @@ impl<'a> SchemaTracer<'a> {
         else {
             return Type::Any;
         };
-        if self.is_exact
+        if self.state.purpose.is_exact()
             && kind == SerdeKind::Primitive("nothing")
             && !variant.is_empty()
             && visitor != UNIT_VARIANT_VISITOR
@@ -372,18 +384,18 @@ impl<'a> SchemaTracer<'a> {
     /// `NonZero`, so they are recognized by `output_type`, the Rust type name.
     fn trace_kind(&mut self, kind: SerdeKind, output_type: Name, variant: &str) -> Type {
         let outermost = output_type.split('<').next().unwrap_or(output_type);
-        if self.is_for_openapi
+        if self.state.purpose == Purpose::OpenApi
             && kind == SerdeKind::Primitive("text")
             && let Some(format) = string_format(outermost)
         {
-            return Type::Plain(format!("text {format}"));
+            return Type::FormattedText(format.to_owned());
         }
 
         let mut nth = |nth| Box::new(self.trace_child(PathStep::Nth(nth), ""));
         match kind {
             SerdeKind::Any => match self.trace_tagged() {
                 tagged @ Type::Tagged(..)
-                    if self.is_for_openapi
+                    if self.state.purpose == Purpose::OpenApi
                         && let Some(name) = tagged_enum_name(output_type) =>
                 {
                     self.trace_named(name, output_type, |_, _| tagged)
@@ -433,13 +445,13 @@ impl<'a> SchemaTracer<'a> {
         rust_type: Name,
         trace: impl FnOnce(&mut Self, &str) -> Type,
     ) -> Type {
-        let identity = (rust_type, if self.is_exact { name } else { "" });
+        let identity = (rust_type, if self.state.purpose.is_exact() { name } else { "" });
         if let Some(schema_name) = self.schema_names.get(&identity) {
             return Type::Named(schema_name.clone());
         }
 
         let name = match type_arguments(rust_type) {
-            arguments if self.is_for_openapi && !arguments.is_empty() => {
+            arguments if self.state.purpose == Purpose::OpenApi && !arguments.is_empty() => {
                 format!("{name}<{arguments}>")
             }
             _ => name.to_owned(),
@@ -531,7 +543,8 @@ impl<'a> SchemaTracer<'a> {
             // serde looks for missing fields in declaration order, so it has passed those before
             // the last required one.
             let is_reached = is_complete || required_name.is_some() || !required.is_empty();
-            let is_undecided = self.state.is_thorough && !is_reached && !self.is_option(names[0]);
+            let is_undecided =
+                self.state.purpose.is_thorough() && !is_reached && !self.is_option(names[0]);
 
             // `names` holds one field's name and aliases. serde's errors use the canonical name, so
             // take it from the missing-field error, or supply two of the names to provoke a

@@ -40,11 +40,40 @@ impl Signatures {
     }
 }
 
+/// What a named schema describes. Different IDs get different names, even if their stems are equal.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ComponentId {
+    /// One of the application's structs or enums, by its name in the schema.
+    Type(String),
+    /// A variant with content.
+    Variant { owner: String, name: String },
+    /// The unit variants of an enum that also has other variants.
+    UnitVariants { owner: String },
+    /// The body of a failure that any method can have.
+    ApiFailure,
+    /// The body of a method's own error, by the method's name in Pascal case.
+    MethodFailure(String),
+}
+
+impl ComponentId {
+    /// Returns the preferred name, as in `PageOfUser` for `Page<User>`.
+    fn stem(&self) -> String {
+        let words = match self {
+            Self::Type(name) => display_name(name),
+            Self::Variant { owner, name } => display_name(owner) + name,
+            Self::UnitVariants { owner } => display_name(owner) + "Name",
+            Self::ApiFailure => "ApiFailure".to_owned(),
+            Self::MethodFailure(method) => format!("{method}Failure"),
+        };
+        words.replace('<', "Of").replace(|c: char| !c.is_ascii_alphanumeric(), "")
+    }
+}
+
 /// Converts types, and collects the named schemas that they refer to.
 pub(crate) struct Components {
     integers: Integers,
     /// Maps each ID that was passed to `define` to its key in `schemas`.
-    names: BTreeMap<String, String>,
+    names: BTreeMap<ComponentId, String>,
     pub(crate) schemas: Map<String, Value>,
 }
 
@@ -53,27 +82,32 @@ impl Components {
         Self { integers, names: BTreeMap::new(), schemas: Map::new() }
     }
 
-    /// Returns a reference to the component `id`, and builds it on first use. Its name has the
-    /// letters of `id`, as in `PageOfUser` for `Page<User>`, and a number if that name is taken.
-    pub(crate) fn define(&mut self, id: &str, build: impl FnOnce(&mut Self) -> Value) -> Value {
-        if !self.names.contains_key(id) {
-            let stem = display_name(id).replace('<', "Of");
-            let stem = stem.replace(|c: char| !c.is_ascii_alphanumeric(), "");
-            let mut name = stem.clone();
-            for number in 2.. {
-                if !name.is_empty() && !self.schemas.contains_key(&name) {
-                    break;
-                }
-                name = format!("{stem}{number}");
-            }
-
-            // Reserve the name first, because the type may contain itself.
-            self.names.insert(id.to_owned(), name.clone());
-            self.schemas.insert(name.clone(), Value::Null);
-            let schema = build(self);
-            self.schemas.insert(name, schema);
+    /// Returns a reference to the component `id`, and builds it on first use. Its name is the stem
+    /// of `id`, with a number if that name is taken.
+    pub(crate) fn define(
+        &mut self,
+        id: ComponentId,
+        build: impl FnOnce(&mut Self) -> Value,
+    ) -> Value {
+        if let Some(name) = self.names.get(&id) {
+            return reference_to(name);
         }
-        json!({ "$ref": format!("#/components/schemas/{}", self.names[id]) })
+
+        let stem = id.stem();
+        let mut name = stem.clone();
+        for number in 2.. {
+            if !name.is_empty() && !self.schemas.contains_key(&name) {
+                break;
+            }
+            name = format!("{stem}{number}");
+        }
+
+        // Reserve the name first, because the type may contain itself.
+        self.names.insert(id, name.clone());
+        self.schemas.insert(name.clone(), Value::Null);
+        let schema = build(self);
+        self.schemas.insert(name.clone(), schema);
+        reference_to(&name)
     }
 
     /// Describes the body of a `POST`.
@@ -130,10 +164,13 @@ impl Components {
             // An enum is always behind its name.
             Type::Any | Type::Variants(_) => json!({}),
             Type::Plain(name) => self.primitive(name),
+            Type::FormattedText(format) => json!({ "type": "string", "format": format }),
             Type::Named(_) if let Type::Plain(name) = schema.definition(ty) => self.primitive(name),
-            Type::Named(name) => self.define(name, |components| match schema.definition(ty) {
-                Type::Variants(variants) => components.variants(schema, name, variants),
-                definition => components.convert(schema, definition),
+            Type::Named(name) => self.define(ComponentId::Type(name.clone()), |components| {
+                match schema.definition(ty) {
+                    Type::Variants(variants) => components.variants(schema, name, variants),
+                    definition => components.convert(schema, definition),
+                }
             }),
             Type::Maybe(inner) => {
                 json!({ "anyOf": [self.convert(schema, inner), { "type": "null" }] })
@@ -180,7 +217,8 @@ impl Components {
                 continue;
             }
             // Generators drop a variant with content unless it is a component of its own.
-            choices.push(self.define(&format!("{owner}::{name}"), |components| {
+            let id = ComponentId::Variant { owner: owner.to_owned(), name: name.clone() };
+            choices.push(self.define(id, |components| {
                 let mut variant = object_with(name, &components.convert(schema, content));
                 variant["additionalProperties"] = json!(false);
                 variant
@@ -193,7 +231,10 @@ impl Components {
             (true, true) => return json!({}),
             (true, false) => return names,
             (false, true) => {}
-            (false, false) => choices.insert(0, self.define(&format!("{owner} Name"), |_| names)),
+            (false, false) => {
+                let id = ComponentId::UnitVariants { owner: owner.to_owned() };
+                choices.insert(0, self.define(id, |_| names));
+            }
         }
         json!({ "oneOf": choices })
     }
@@ -217,9 +258,6 @@ impl Components {
             "f64" => json!({ "type": "number", "format": "double" }),
             "letter" => json!({ "type": "string", "minLength": 1, "maxLength": 1 }),
             "bytes" => json!({ "type": "array", "items": self.primitive("u8") }),
-            _ if let Some(format) = name.strip_prefix("text ") => {
-                json!({ "type": "string", "format": format })
-            }
             _ if let Some(integer) = parse_numeric_type(name) => self.integer(&integer),
             _ => json!({ "type": "string" }),
         }
@@ -259,6 +297,10 @@ fn tagged_enum(tag: &str, variants: &BTreeSet<String>) -> Value {
     // This is the default, but generators give access to further fields only if it is explicit.
     object["additionalProperties"] = json!(true);
     object
+}
+
+fn reference_to(component: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{component}") })
 }
 
 fn object_with(field: &str, schema: &Value) -> Value {

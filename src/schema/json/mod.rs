@@ -19,7 +19,7 @@ pub(crate) use self::results::UnsafeIntegers;
 #[cfg(feature = "http")]
 pub(crate) use self::{
     http::floats,
-    json_schema::{Components, Integers},
+    json_schema::{ComponentId, Components, Integers},
     results::SAFE_INTEGER_MAX,
 };
 use bytes::Bytes;
@@ -306,7 +306,11 @@ impl Type {
 
     /// Returns the name of a primitive, or an empty string.
     fn primitive(&self) -> &str {
-        if let Type::Plain(name) = self { name.trim_start_matches("nonzero ") } else { "" }
+        match self {
+            Type::Plain(name) => name.trim_start_matches("nonzero "),
+            Type::FormattedText(_) => "text",
+            _ => "",
+        }
     }
 }
 

@@ -146,6 +146,7 @@ impl<'a> ShapeWriter<'a> {
         match ty {
             Type::Any => "any".into(),
             Type::Plain(name) => primitive_shape(name).into(),
+            Type::FormattedText(_) => primitive_shape("text").into(),
             Type::Named(name) => self.named(name, self.schema.definition(ty)),
             Type::Maybe(inner) => format!("{} | null", self.shape(inner)),
             Type::Defaulted(inner) => format!("{}?", self.shape(inner)),

@@ -29,9 +29,10 @@ pub(super) struct Vocabulary(BTreeSet<String>);
 
 impl Vocabulary {
     pub(super) fn of<S: StateMachine>() -> Self {
-        // The schema's own keywords are harmless. A single letter is more likely an invented string.
-        let schema = serde_json::to_string(&Schema::of::<S>()).unwrap_or_default();
-        Self(schema.split('"').filter(|word| word.len() > 1).map(str::to_owned).collect())
+        let mut names = Schema::of::<S>().member_names();
+        // A single letter is more likely an invented string.
+        names.retain(|name| name.len() > 1);
+        Self(names)
     }
 
     pub(super) fn classify(
