@@ -29,6 +29,12 @@ pub fn to_msgpack<T: Serialize>(value: &T) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
+/// Returns the input after its first value, or `None` if that is malformed or nested more deeply
+/// than a state may be.
+pub fn skip_value(bytes: &[u8]) -> Option<&[u8]> {
+    msgpack::skip_value(bytes, msgpack::STATE_DEPTH_MAX)
+}
+
 /// Decodes plain MessagePack.
 pub fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     msgpack::read_with_limit(bytes, NestingLimit::Message).ok()

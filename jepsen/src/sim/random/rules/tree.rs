@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
-use sixbells::__encoding::{Token, next_token, to_msgpack};
+use sixbells::__encoding::{Token, next_token, skip_value, to_msgpack};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tree {
@@ -127,19 +127,8 @@ impl Tree {
 
 /// Splits the first value, with all of its parts, off `input`.
 fn take_value<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let start = *input;
-    let mut pending = 1;
-    while pending > 0 {
-        let (token, rest) = next_token(input)?;
-        *input = rest;
-        pending -= 1;
-        match token {
-            Token::List(length) => pending += length,
-            Token::Map(length) => pending += 2 * length,
-            _ => {}
-        }
-    }
-    Some(&start[..start.len() - input.len()])
+    let rest = skip_value(input)?;
+    input.split_off(..input.len() - rest.len())
 }
 
 fn compare<'a>(
