@@ -13,8 +13,8 @@ use sixbells::{
     StateMachine,
 };
 
-use super::runner::{START, Step, Steps};
-use crate::sim::random::{guard::catch, names::variants};
+use super::runner::{Step, Steps};
+use crate::sim::random::{guard::catch, names::variants, quick::START};
 
 const FORMAT: u32 = 1;
 

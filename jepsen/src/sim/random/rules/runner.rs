@@ -12,12 +12,10 @@ use crate::{
     sim::random::{
         guard::{Failure, HANG_TIMEOUT, Progress, catch},
         names::variant_of,
+        quick::START,
         values::Name,
     },
 };
-
-/// The time at which every sequence starts. Files store offsets from it, so it cannot change.
-pub(super) const START: Time = Time::from_millis(1_800_000_000_000);
 
 /// A tick, if one is due, and then a command, if there is one.
 #[derive(Clone)]

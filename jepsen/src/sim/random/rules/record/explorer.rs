@@ -18,17 +18,14 @@ use crate::{
     sim::random::{
         Random,
         guard::{Failure, catch},
-        quick::advance,
+        quick::{FIRST_ORDER, ORDERS_PER_STEP, START, advance, draw_jump_chance},
         rules::{
-            runner::{Runner, START, Step, Steps, method_name},
+            runner::{Runner, Step, Steps, method_name},
             tree::Tree,
         },
         values::Name,
     },
 };
-
-/// The order of the first command. It is large, so that no small number matches an ID by chance.
-const FIRST_ORDER: u64 = 1_001;
 
 /// How late a tick may be. A correct periodic job would seem to hang while it catches up on more.
 const LATENESS_MAX: Duration = Duration::from_secs(60);
@@ -113,11 +110,12 @@ impl<'a, S: StateMachine> Explorer<'a, S> {
             return Vec::new();
         };
 
-        let jump_chance = [0.02, 0.02, 0.3][rng.random_range(0..3)];
+        let jump_chance = draw_jump_chance(rng);
         let mut now = prefix.last().map_or(START, |step| step.time);
         let mut ticked_at = None;
         let mut steps = Vec::new();
-        for order in (next_order(prefix)..).step_by(2).take(length) {
+        let orders = (0..).map(|number| next_order(prefix) + ORDERS_PER_STEP * number);
+        for order in orders.take(length) {
             let Ok(due) = catch(|| observed.state.due()) else { break };
             now = advance(now, due, jump_chance, rng);
             random.values.now = now;
@@ -266,7 +264,7 @@ fn remember<S: StateMachine>(
 
 /// Leaves a number between two commands for a tick.
 fn next_order<C>(steps: &[Step<C>]) -> u64 {
-    steps.last().map_or(FIRST_ORDER, |step| step.order + 2)
+    steps.last().map_or(FIRST_ORDER, |step| step.order + ORDERS_PER_STEP)
 }
 
 /// Whether a jump from `now` to `next` would make a tick too late.

@@ -12,7 +12,8 @@ use crate::sim::random::{
     Arguments,
     guard::catch,
     names::snake_case,
-    rules::runner::{START, Step, Steps, last_method},
+    quick::START,
+    rules::runner::{Step, Steps, last_method},
 };
 
 /// The numbers that are tried first. A limit is sought between two with different outcomes.
