@@ -27,13 +27,26 @@ struct Slow(u64);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Command {
     Add,
-    Rebuild { ms: u64 },
+    Rebuild {
+        ms: u64,
+    },
+    /// Blocks until [`IS_STUCK`] is cleared, or for a minute.
+    GetStuck,
 }
+
+static IS_STUCK: AtomicBool = AtomicBool::new(false);
 
 /// Simulates CPU-bound work by blocking the thread for `ms` milliseconds.
 #[expect(clippy::disallowed_methods, reason = "simulates blocking application code on a real node")]
 fn block_thread(ms: u64) {
     thread::sleep(Duration::from_millis(ms));
+}
+
+/// Blocks the thread while `condition` holds, but at most for a minute.
+fn block_thread_while(condition: impl Fn() -> bool) {
+    for _ in (0..6_000).take_while(|_| condition()) {
+        block_thread(10);
+    }
 }
 
 impl StateMachine for Slow {
@@ -43,8 +56,13 @@ impl StateMachine for Slow {
     type Answer = u64;
 
     fn apply(&mut self, command: Command) -> u64 {
-        if let Command::Rebuild { ms } = command {
-            block_thread(ms);
+        match command {
+            Command::Add => {}
+            Command::Rebuild { ms } => block_thread(ms),
+            Command::GetStuck => {
+                IS_STUCK.store(true, Ordering::Relaxed);
+                block_thread_while(|| IS_STUCK.load(Ordering::Relaxed));
+            }
         }
         self.0 += 1;
         self.0
@@ -104,47 +122,22 @@ async fn query_that_waits_for_slow_apply_is_not_reported() {
     assert!(!node.status().to_string().contains("`query` took"), "{}", node.status());
 }
 
-/// A state machine whose command `true` blocks until [`IS_STUCK`] is cleared, or for a minute.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Stuck(u64);
-
-static IS_STUCK: AtomicBool = AtomicBool::new(false);
-
-impl StateMachine for Stuck {
-    type Command = bool;
-    type Response = ();
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, blocks: bool) {
-        IS_STUCK.store(blocks, Ordering::Relaxed);
-        for _ in (0..6_000).take_while(|_| IS_STUCK.load(Ordering::Relaxed)) {
-            block_thread(10);
-        }
-        self.0 += 1;
-    }
-
-    fn query(&self, (): ()) -> u64 {
-        self.0
-    }
-}
-
 /// A read that blocked its thread would stall the application's other tasks and its timeouts.
 #[tokio::test]
 async fn local_reads_wait_for_slow_apply_without_blocking_the_caller() {
     let dir = TempDir::new().unwrap();
-    let node = real_time::single_node::<Stuck>(dir.path()).start().await.unwrap();
+    let node = real_time::single_node::<Slow>(dir.path()).start().await.unwrap();
     let handle = node.handle();
-    handle.write(false).await.unwrap();
-    assert_eq!(handle.read_within(real_time::TIMEOUT, ()).await, Ok(1));
+    handle.write(Command::Add).await.unwrap();
+    assert_eq!(handle.read_within(real_time::TIMEOUT, 0).await, Ok(1));
 
-    let write = TokioRuntime::spawn(handle.write(true));
+    let write = TokioRuntime::spawn(handle.write(Command::GetStuck));
     eventually("`apply` is stuck", || IS_STUCK.load(Ordering::Relaxed)).await;
 
     let mut reads = [
-        handle.read_local(()).boxed(),
-        handle.read_within(real_time::TIMEOUT, ()).boxed(),
-        handle.read_with_age(()).map(|aged| Ok(aged?.answer)).boxed(),
+        handle.read_local(0).boxed(),
+        handle.read_within(real_time::TIMEOUT, 0).boxed(),
+        handle.read_with_age(0).map(|aged| Ok(aged?.answer)).boxed(),
     ];
     for read in &mut reads {
         let result = TokioRuntime::timeout(Duration::from_millis(20), read).await;
@@ -169,12 +162,6 @@ struct RacingQuery;
 static QUERY_IS_ENCODED: AtomicBool = AtomicBool::new(false);
 static APPLY_HOLDS_LOCK: AtomicBool = AtomicBool::new(false);
 static RACE_IS_ON: AtomicBool = AtomicBool::new(false);
-
-fn block_thread_while(condition: impl Fn() -> bool) {
-    for _ in (0..6_000).take_while(|_| condition()) {
-        block_thread(10);
-    }
-}
 
 impl Serialize for RacingQuery {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
