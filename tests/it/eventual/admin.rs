@@ -12,8 +12,8 @@ use sixbells::{
 use tracing::{Level, instrument::WithSubscriber};
 
 use crate::support::{
-    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, TcpCluster, Wait,
-    assert_refused_with, eventually, logging, real_time,
+    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, TcpCluster, assert_refused_with,
+    eventually, logging, real_time, retry_until_accepted,
 };
 
 fn hosts(size: u64) -> Hosts {
@@ -311,14 +311,8 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     drop(node3);
 
     let (node1, node2) = (start(1).await, start(2).await);
-    let mut wait = Wait::new("node 3 is removed");
-    loop {
-        match node1.remove(3).await {
-            // Node 3 was reachable too recently, or node 2 has not responded yet.
-            Err(Error::Refused(_) | Error::Unavailable(_)) => wait.tick().await,
-            removed => break removed.unwrap(),
-        }
-    }
+    // At first, node 3 was reachable too recently, or node 2 has not responded yet.
+    retry_until_accepted(async || node1.remove(3).await).await;
     node2.handle().write(2).await.unwrap().unwrap();
 
     let removed = start(3).await;

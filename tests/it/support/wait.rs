@@ -36,6 +36,28 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
     }
 }
 
+/// Repeats `request` while its error `is_transient`, within the limit of a [`Wait`].
+pub(crate) async fn retry_while<T>(
+    description: &str,
+    is_transient: fn(&Error) -> bool,
+    request: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut wait = Wait::new(description);
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) => wait.tick().await,
+            result => return result,
+        }
+    }
+}
+
+/// Retries an operation until it is accepted, for example once the node has noticed that a member
+/// is unreachable.
+pub(crate) async fn retry_until_accepted(op: impl AsyncFn() -> Result<(), Error>) {
+    let is_rejected = |error: &Error| matches!(error, Error::Refused(_) | Error::Unavailable(_));
+    retry_while("the operation is accepted", is_rejected, op).await.unwrap();
+}
+
 /// Retries a request after transient errors, for up to two minutes.
 ///
 /// A single call may give up after `Config::request_timeout`, and when an fsync takes as long as
