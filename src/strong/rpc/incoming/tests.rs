@@ -4,33 +4,17 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    command::proposal::ProposalKind, encoding::codec, transport::Rights, types::ids::LogId,
+    command::proposal::ProposalKind,
+    transport::{
+        Rights,
+        rpc::tests::{ADMIN, MEMBER, READ, WRITE, assert_default_access, message},
+    },
+    types::ids::LogId,
 };
-
-const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
-const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
-const ADMIN: RequiredAccess = RequiredAccess::Client(Rights::Administer);
-const MEMBER: RequiredAccess = RequiredAccess::Member;
-
-fn message(kind: Kind, body: &impl serde::Serialize) -> Message {
-    Message { kind, request: 7, body: codec::encode(body).into() }
-}
 
 #[test]
 fn empty_and_malformed_requests_require_the_default_access_for_their_kind() {
-    for kind in Kind::ALL {
-        let expected = match kind {
-            Kind::Read | Kind::ReadLocal | Kind::ReadStable | Kind::ReadAfter | Kind::Status => {
-                READ
-            }
-            Kind::Propose | Kind::ProposeAfter => WRITE,
-            Kind::Admin => ADMIN,
-            _ => MEMBER,
-        };
-        for message in [message(kind, &()), message(kind, &[0xff_u8; 3])] {
-            assert_eq!(required_access(&message), expected, "{message:?}");
-        }
-    }
+    assert_default_access(required_access);
 }
 
 #[test]
