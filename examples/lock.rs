@@ -5,8 +5,8 @@
 //!
 //! No lock service can guarantee that a client still holds the lock when it acts: the client may
 //! pause until its lease expires, then resume and write while another client holds the lock. The
-//! protected storage must therefore reject any token smaller than the largest it has seen
-//! (Kleppmann, "How to do distributed locking", 2016).
+//! protected storage must therefore reject any token smaller than the largest it has seen, in
+//! reads as well as writes (Kleppmann, "How to do distributed locking", 2016).
 //!
 //! Leases expire automatically. All nodes see the same cluster time ([`At::time`]), and the state
 //! machine schedules its next expiry with `due`. A holder keeps its lock with `renew`, and
@@ -23,6 +23,9 @@ const TICK_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The time that holders get after an outage, to reconnect and renew their leases.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// A restore or a forced recovery makes [`At::order`] jump by more than this.
+const RESTORE_JUMP: u64 = 4_000_000_000_000;
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Locks {
     held: BTreeMap<String, Grant>,
@@ -33,6 +36,8 @@ struct Grant {
     holder: String,
     token: u64,
     ends: Time,
+    /// The [`At::order`] of the grant, or of its latest renewal.
+    renewed: u64,
 }
 
 #[sixbells::state_machine]
@@ -56,8 +61,8 @@ impl Locks {
 
         // A plain counter would reissue tokens after a restore from backup.
         let token = at.order();
-        let grant = Grant { holder: holder.to_owned(), token, ends: at.time() + lease };
-        self.held.insert(lock.to_owned(), grant);
+        let (holder, ends) = (holder.to_owned(), at.time() + lease);
+        self.held.insert(lock.to_owned(), Grant { holder, token, ends, renewed: token });
         at.wake(lock);
         Ok(token)
     }
@@ -66,11 +71,15 @@ impl Locks {
     /// must then abandon its work, because what it has read under the lock may be outdated.
     pub fn renew(&mut self, lock: &str, token: u64, lease: Duration, at: &At) -> bool {
         let Some(grant) = self.held.get_mut(lock) else { return false };
-        if grant.token != token {
+        // A restore can bring back a lease that had ended, and forget who held the lock after it.
+        let is_restored = at.order().saturating_sub(grant.renewed) > RESTORE_JUMP;
+        if grant.token != token || is_restored {
             return false;
         }
 
-        grant.ends = at.time() + lease;
+        // A delayed renewal must not shorten the lease that a later one has promised.
+        grant.ends = grant.ends.max(at.time() + lease);
+        grant.renewed = at.order();
         at.wake(lock);
         true
     }
@@ -216,11 +225,33 @@ mod tests {
 
         let later = At::with_time(start.time() + LEASE / 2).and_order(8);
         assert!(locks.renew("report", token, LEASE, &later));
-        let renewed = Grant { holder: "ada".into(), token, ends: later.time() + LEASE };
+        let renewed = Grant { holder: "ada".into(), token, ends: later.time() + LEASE, renewed: 8 };
         assert_eq!(locks.grant("report"), Some(renewed));
+        assert!(locks.renew("report", token, Duration::ZERO, &later));
+        assert_eq!(locks.due(), Some(later.time() + LEASE));
 
         locks.tick(&At::with_time(later.time() + LEASE));
         assert!(locks.is_free("report"), "a punctual tick grants no grace period");
+    }
+
+    #[tokio::test]
+    async fn a_restore_does_not_revive_a_lease() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let backup = dir.path().join("backup");
+        let builder = Node::<Locks>::builder(1).peers([(1, "127.0.0.1:0")]);
+        let node = builder.clone().data_dir(dir.path().join("old")).start().await?;
+        let locks = LocksHandle::from(node.handle());
+        let ada = acquire(&locks, "report", "ada", LEASE).await?;
+        node.backup(&backup).await?;
+
+        assert!(locks.release("report", ada).await?);
+        acquire(&locks, "report", "bob", LEASE).await?;
+        node.shutdown().await;
+
+        let node = builder.data_dir(dir.path().join("new")).restore(backup).start().await?;
+        assert!(!LocksHandle::from(node.handle()).renew("report", ada, LEASE).await?);
+        node.shutdown().await;
+        Ok(())
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,7 +34,8 @@ struct Queue {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Job {
     id: u64,
-    /// Incremented with each lease, so that only the latest holder can finish the job.
+    /// Incremented with each lease, so that only the latest holder can finish the job. It is not a
+    /// fencing token, because a restore rolls it back.
     attempt: u32,
     work: String,
 }
