@@ -45,7 +45,7 @@ pub(crate) enum Verb {
         #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         key: Option<String>,
         /// Wait for a turn, and give up after this long, as in `30s`. The method needs `#[waits_for]`.
-        #[arg(long, value_name = "LIMIT", value_parser = JsonClient::parse_wait)]
+        #[arg(long, value_name = "LIMIT", value_parser = JsonClient::parse_turn)]
         #[arg(conflicts_with = "wait")]
         turn: Option<Duration>,
         /// Like `--turn`, but send the command at the limit, even without a turn.

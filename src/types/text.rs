@@ -38,6 +38,15 @@ pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(count * unit_secs).map_err(|_out_of_range| invalid())
 }
 
+/// Like [`parse_wait`], for a caller that gives up at the limit.
+pub(crate) fn parse_turn(text: &str) -> Result<Duration, String> {
+    let limit = parse_wait(text)?;
+    if limit.is_zero() {
+        return Err("no turn can come within 0 s; leave out `turn` to send the command now".into());
+    }
+    Ok(limit)
+}
+
 /// Formats an optional value, or returns "none" if it is absent.
 pub(crate) fn format_optional(value: Option<impl Display>) -> String {
     value.map_or_else(|| "none".into(), |value| value.to_string())

@@ -298,6 +298,9 @@ async fn write_waits_for_its_turn() {
     assert_eq!((idle.status.code(), &idle.stdout[..]), (Some(1), &b""[..]), "{idle:?}");
     assert!(String::from_utf8_lossy(&idle.stderr).contains("was not sent"), "{idle:?}");
 
+    let refused = cluster.spawn_call("write --turn 0s take").wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no turn can come"), "{refused:?}");
+
     let refused = cluster.spawn_call("write --wait 5m put").wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("has no guard"), "{refused:?}");
 }
