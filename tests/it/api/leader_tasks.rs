@@ -57,7 +57,7 @@ impl TaskTracker {
 
 /// Leader tasks must never overlap, or their side effects would be duplicated.
 #[tokio::test(start_paused = true)]
-async fn leader_tasks_do_not_overlap_and_old_leader_cannot_write() {
+async fn transfer_ends_the_old_task_first_and_fences_its_writes() {
     let cluster = Cluster::start(3, Config::default()).await;
     let tracker = &TaskTracker::default();
     let tasks =
