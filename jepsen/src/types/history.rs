@@ -44,8 +44,8 @@ pub(crate) fn check<S: StateMachine>(files: &[PathBuf]) -> Result<Option<NewSche
     if !incompatible.is_empty() {
         return Err(format!(
             "the current schema is incompatible with an earlier one:\n{}\
-             Only if no cluster has run that schema, or if you have followed \
-             docs/upgrades.md#schema-evolution for this change, delete {}.",
+             See docs/upgrades.md#schema-evolution. Only if no cluster has data or callers from \
+             that schema, delete {}.",
             String::from_iter(errors),
             incompatible.join(" and ")
         ));

@@ -186,7 +186,23 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
         ("query", &previous.query, &current.query),
         ("state", &previous.state, &current.state),
     ] {
+        let removed_variants = added_variants(new_value, old_value);
         for difference in new_value.differences(old_value) {
+            let place = &difference.place;
+            let is_removed_method = what != "state"
+                && decode_failure(&difference).is_some()
+                && place.split_once("::").is_some_and(|(_, name)| removed_variants.contains(name));
+            if is_removed_method && may_lose(place) {
+                continue;
+            } else if is_removed_method {
+                // Deleting the file instead would also forget the old state, whose rows remain.
+                errors.push(format!(
+                    "to rename a method, keep its stored name, as in `#[serde(rename = \"OldName\")]`. \
+                     To delete one, put it back, stop its callers, and take a snapshot on every \
+                     node. Then delete the method, and list \"{place}\" in `StateMachine::MAY_LOSE`"
+                ));
+            }
+
             let refusal = difference.refusal(&may_lose).or_else(|| difference.refusal_of_keys());
             errors.extend(refusal.map(|why| match what {
                 "query" => format!(
@@ -226,14 +242,6 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
         }
     }
 
-    if !errors.is_empty() && !added_variants(&current.command, &previous.command).is_empty() {
-        errors.push(
-            "to rename a method, keep its stored name, as in `#[serde(rename = \"OldName\")]`. To \
-             delete one, put it back, stop its callers, and take a snapshot on every node. \
-             Then delete the method and this schema file"
-                .into(),
-        );
-    }
     if let Some(why) = current.state.moved_collection(&previous.state, &may_lose) {
         errors.push(format!("a node would not start: {why}"));
     }

@@ -10,7 +10,7 @@ use super::{Folder, assert_fails};
 /// Defines a build whose state is a total. Each command adds the value after its arrow.
 macro_rules! till {
     (
-        $name:ident, $encoding:ident, { $($field:tt)* },
+        $name:ident, $encoding:ident $(+ $may_lose:literal)?, { $($field:tt)* },
         $($variant:ident { $($parameter:ident: $type:ty),* } => $sum:expr),*
     ) => {
         mod $name {
@@ -24,6 +24,7 @@ macro_rules! till {
 
             impl StateMachine for Till {
                 const ENCODING: Encoding = Encoding::$encoding;
+                const MAY_LOSE: &[&str] = &[$($may_lose)?];
                 type Command = Command;
                 type Response = ();
                 type Query = ();
@@ -45,6 +46,30 @@ till!(noted, MessagePack, { #[serde(default)] note: String }, Pay { price: u8 } 
 till!(retyped, MessagePack, { #[serde(default)] note: u8 }, Pay { price: u8 } => price);
 till!(tipped, MessagePack, {}, Pay { price: u8 } => price, Tip { sum: u8 } => sum);
 till!(split, MessagePack, {}, Pay { price: u8 } => price, Tip { sum: u8, ways: u8 } => sum | ways);
+till!(untipped, MessagePack + "Command::Tip", {}, Pay { price: u8 } => price);
+till!(required, MessagePack + "Command::Tip", { note: String }, Pay { price: u8 } => price);
+
+#[test]
+fn removed_method_leaves_its_schema_in_force() {
+    let folder = Folder::empty();
+    assert_fails(folder.check::<tipped::Till>(&[]), &["in 0.txt. Commit"]);
+    let first = folder.schemas().remove(0);
+
+    assert_fails(folder.check::<original::Till>(&[]), &[r#"list "Command::Tip" in"#]);
+    assert_fails(folder.check::<untipped::Till>(&[]), &["recorded the schema"]);
+    folder.check::<untipped::Till>(&[]).unwrap();
+    assert_fails(folder.check::<required::Till>(&[]), &["`Till.note`", &first]);
+}
+
+#[test]
+fn unreadable_state_is_not_blamed_on_a_rule() {
+    let folder = Folder::empty();
+    assert_fails(folder.check::<original::Till>(&[]), &["in 0.txt. Commit"]);
+    folder.delete(&folder.schemas()[0]);
+
+    let advice = ["state no longer decodes", "`note`", "`#[serde(default)]`"];
+    assert_fails(folder.check::<required::Till>(&[]), &advice);
+}
 
 #[test]
 fn each_schema_of_a_release_is_recorded_and_checked() {

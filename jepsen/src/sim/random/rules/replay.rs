@@ -31,6 +31,8 @@ pub(super) enum Verdict {
     Panics(Failure),
     /// Says how the states differ.
     Differs(String),
+    /// Says why today's type cannot decode the recorded state.
+    Unreadable(String),
 }
 
 /// The methods that some sequences exercise, under today's names.
@@ -54,6 +56,7 @@ pub(super) struct Passed {
 pub(super) enum Change<S: StateMachine> {
     Rule { steps: Steps<S>, detail: String, is_deterministic: bool },
     Decoding { method: Option<String>, error: String },
+    State { error: String },
 }
 
 /// Checks that `file`, whose `name` gives its `release`, is a record of this state machine's past.
@@ -120,6 +123,7 @@ pub(super) fn replay<S: StateMachine>(
                 let detail = format!("this build has {what}: {detail}");
                 return Err(Change::Rule { steps, detail, is_deterministic: true });
             }
+            Verdict::Unreadable(error) => return Err(Change::State { error }),
             Verdict::Differs(detail) => {
                 let is_deterministic = is_deterministic(runner, &steps, release);
                 return Err(Change::Rule { steps, detail, is_deterministic });
@@ -138,15 +142,13 @@ pub(super) fn judge<S: StateMachine>(
 ) -> Verdict {
     let compared = runner.play(steps, release).and_then(|state| {
         catch(|| match sequence.state::<S>() {
-            Ok(recorded) => describe_difference(&recorded, &state),
-            Err(error) => Some(format!("this build cannot read the recorded state: {error}")),
+            Ok(recorded) => {
+                describe_difference(&recorded, &state).map_or(Verdict::Same, Verdict::Differs)
+            }
+            Err(error) => Verdict::Unreadable(error.to_string()),
         })
     });
-    match compared {
-        Ok(None) => Verdict::Same,
-        Ok(Some(detail)) => Verdict::Differs(detail),
-        Err(panic) => Verdict::Panics(panic),
-    }
+    compared.unwrap_or_else(Verdict::Panics)
 }
 
 fn is_deterministic<S: StateMachine>(
@@ -189,6 +191,14 @@ impl<S: StateMachine> Change<S> {
     pub(super) fn describe(&self, name: &str, release: u32, remedy: &str) -> String {
         let (steps, detail, is_deterministic) = match self {
             Self::Rule { steps, detail, is_deterministic } => (steps, detail, is_deterministic),
+            Self::State { error } => {
+                return format!(
+                    "a recorded state no longer decodes: {error}\n\
+                     A node with such a snapshot or table row would not start, and a release guard \
+                     cannot help. Give a new field `#[serde(default)]`, or restore the old type.\n\
+                     Only if no cluster has such a state, delete {name}."
+                );
+            }
             Self::Decoding { method, error } => {
                 let call = method.as_ref().map_or("command".into(), |it| format!("call of `{it}`"));
                 return format!(
