@@ -9,7 +9,7 @@ mod tickets;
 pub use crate::tickets::*;
 
 #[cfg(test)]
-#[allow(unused, reason = "the blocks are whole programs")]
+#[allow(unused, clippy::disallowed_methods, reason = "the blocks are whole programs")]
 mod quick_runs {
     include!(concat!(env!("OUT_DIR"), "/quick_runs.rs"));
 }
