@@ -342,11 +342,13 @@ async fn idle_watches_share_probes_and_keep_their_node() {
     let (cluster, nodes) = start_cluster().await;
     let traffic = Traffic::default();
     let client = connect(&cluster, &nodes, &traffic);
-    join_all((0..100).map(async |n| {
+    // Dropping a watch would send a further request.
+    let _watches = join_all((0..100).map(async |n| {
         TokioRuntime::sleep(ms(10 * n)).await;
         let mut watch = client.watch(WATCHED);
         watch.next().await.unwrap();
         TokioRuntime::timeout(ms(7_000), watch.next()).await.unwrap_err();
+        watch
     }))
     .await;
 
