@@ -28,7 +28,7 @@ def first_table(section: str) -> list[list[str]]:
 def captions(section: str) -> list[str]:
     hardware = [line for line in section.splitlines() if line.startswith("Hardware: ")]
     method = "Three nodes and all clients on one machine; 128-byte values; fsync on."
-    setting = "sixbells ran without catch_panics."
+    setting = "sixbells ran with catch_panics, and stored the values in an in-memory map."
     return [method, setting, *hardware]
 
 
