@@ -112,9 +112,13 @@ fn transaction_verdicts_agree_with_brute_force_at_every_level() {
     let ran_all = for_each_seed(case_count(300, 30_000), |rng, checker| {
         let mut database = Database::random(rng);
         let count = rng.random_range(2..6);
-        let history = database.history(rng, count);
+        let mut history = database.history(rng, count);
         let notation = Notation::random(rng, &history);
         let file = notation.write(&history);
+        if !notation.has_times() {
+            // The whole file is one tick, so an unknown outcome does not end a client's process.
+            history.iter_mut().for_each(|txn| txn.process = txn.client.unwrap_or(txn.process));
+        }
 
         for level in &LEVELS {
             let report = checker.check(&file, &database.options(level.name));
