@@ -179,9 +179,9 @@ changes! {
         => { pub struct T { on: On, a: Option<u64>, #[serde(alias = "sum")] total: f64, text: bytes::Bytes } pub enum On { A, C, B(u8) } }
         Ok("T { on: B(3), a: Some(1), total: 4.0, text: b\"\\x05\" }");
     longer in [InState]: { pub struct T { pair: Pair, way: Way } pub struct Pair(u8, u8); pub struct Way { x: u8 } } T { pair: Pair(1, 2), way: Way { x: 3 } }
-        => { pub struct T { pair: Pair, way: Way, #[serde(default)] b: u8 } pub struct Pair(u8, u8, #[serde(default)] u8);
+        => { pub struct T { pair: Pair, #[serde(default)] b: u8, way: Way } pub struct Pair(u8, u8, #[serde(default)] u8);
              pub struct Way { #[serde(flatten)] at: At } pub struct At { x: u8 } }
-        Ok("T { pair: Pair(1, 2, 0), way: Way { at: At { x: 3 } }, b: 0 }");
+        Ok("T { pair: Pair(1, 2, 0), b: 0, way: Way { at: At { x: 3 } } }");
     renamed in [InState, InRow]: { pub struct T { my_sum: u8 } } T { my_sum: 1 }
         => { #[serde(rename_all = "camelCase")] pub struct T { #[serde(default)] my_sum: u8 } } Err("`my_sum` of `T` is on disk");
     required in [InRow]: { pub struct T { a: u8 } } T { a: 1 } => { pub struct T { a: u8, more: u8 } } Err("more");
