@@ -12,6 +12,7 @@ pub(super) mod redirect;
 pub(super) mod replica;
 
 use std::{
+    collections::BTreeSet,
     pin::pin,
     sync::{
         Arc, OnceLock, Weak,
@@ -54,7 +55,7 @@ use crate::{
     storage::{ClusterMeta, Disk, Identity, LogStore},
     telemetry::metric::NodeMetrics,
     transport::{Peer, peer_versions::PeerVersions},
-    why::warnings::Warnings,
+    why::warnings::{WarningKind, Warnings},
 };
 
 /// The state and handles that all components share.
@@ -106,6 +107,21 @@ pub(crate) struct NodeContext<R: Runtime> {
 }
 
 impl<R: Runtime> NodeContext<R> {
+    /// Raises or clears the warning about the trials that are still stuck.
+    pub(crate) fn warn_of_stuck_trials(&self) {
+        let calls = self.stats.stuck_trials.calls();
+        let methods: BTreeSet<_> =
+            calls.iter().map(|call| call.method.unwrap_or("apply")).collect();
+        let text = (!methods.is_empty()).then(|| {
+            format!(
+                "a call of `{}` on node {} has outlasted `request_timeout`, and is still running",
+                Vec::from_iter(methods).join("` and of `"),
+                self.identity.node
+            )
+        });
+        self.warnings.set(WarningKind::StuckTrial, text);
+    }
+
     pub(super) fn seeds(&self) -> &[Peer] {
         self.seeds.get().map_or(&[], Vec::as_slice)
     }
