@@ -60,7 +60,7 @@ function open() {
   addEventListener("resize", layOut);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", readPalette);
   const subject = data.subject ?? data.culprits.at(-1);
-  if (subject === undefined) return setRange(-span * 0.02, span * 1.02);
+  if (subject === undefined) return setRange(-rangeMargin(), span + rangeMargin());
   // Jump to the violation, or to where the search is stuck, without an animation.
   if (lanes.count > COMPACT_LANES_THRESHOLD && data.culprits.length) setLaneFilter(true);
   const { invoked, returned } = ops;

@@ -35,9 +35,13 @@ function scheduleRedraw() {
 const toX = (time) => view.gutter + (time - view.from) / (view.until - view.from) * (view.width - view.gutter);
 const toTime = (x) => view.from + (x - view.gutter) / (view.width - view.gutter) * (view.until - view.from);
 
-/// Sets the visible time range, clamped to the history plus a small margin.
+/// The time that may be shown before and after the history. It leaves room for a badge, which is
+/// drawn to the left of its bar.
+const rangeMargin = () => span * Math.max(0.02, 22 / Math.max(view.width - view.gutter, 220));
+
+/// Sets the visible time range, clamped to the history plus its margins.
 function setRange(from, until) {
-  const margin = span * 0.02;
+  const margin = rangeMargin();
   const length = Math.min(Math.max(until - from, RANGE_MIN), span + 2 * margin);
   const middle = (from + until) / 2;
   let start = Math.max(middle - length / 2, -margin);
@@ -79,7 +83,7 @@ function pan(part) {
   setRange(view.from + by, view.until + by);
 }
 
-const showAll = () => animateRange(-span * 0.02, span * 1.02);
+const showAll = () => animateRange(-rangeMargin(), span + rangeMargin());
 
 /// Zooms to fit the given operations, with padding.
 function showOperations(list) {
