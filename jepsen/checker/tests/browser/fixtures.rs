@@ -182,9 +182,9 @@ pub(crate) fn stale_read() -> Fixture {
     builder.operation(3, at(95), ok(101), "read", &(Value::Nil, Value::Int(18)));
     builder.role(at(110), 1, "follower", 5);
     builder.operation(1, at(112), ok(121), "cas", &(Value::pair(18, 19), Value::pair(18, 19)));
-    let sentence = "process 4 read 17 (node 1, 90 ms to 93 ms), but process 2's write of 18 had \
-                    finished 12 ms before that read began, and process 2's write of 17 had \
-                    finished 33 ms before that write began";
+    let sentence = "process 4 read 17 (node 1, 90 ms to 93 ms), but process 2's write of 17 was \
+                    followed 33 ms later by process 2's write of 18, which had finished 12 ms \
+                    before that read began";
     let mut fixture = Fixture::new(
         "store/register-strong/20261123T201500.250Z",
         &builder.into_edn(),

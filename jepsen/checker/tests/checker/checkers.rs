@@ -111,9 +111,9 @@ fn common_violations() -> Vec<(Vec<Operation>, &'static str)> {
                 on_node(r(4, 17, 12_204, 12_206)),
             ],
             "stale read: \
-             process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's write of 18 had \
-             finished 12 ms before that read began, and process 1's write of 17 had finished 80 ms \
-             before that write began",
+             process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 1's write of 17 was \
+             followed 80 ms later by process 2's write of 18, which had finished 12 ms before that \
+             read began",
         ),
         (
             vec![w(1, 17, 1, 2), r(4, 99, 3, 4)],
@@ -148,9 +148,9 @@ fn common_violations() -> Vec<(Vec<Operation>, &'static str)> {
         (
             vec![w(1, 5, 10, 20), r(2, 6, 15, 50), w(3, 6, 30, 90), r(4, 5, 70, 80)],
             "stale read: \
-             process 4 read 5 (70 ms to 80 ms), but process 2's read of 6 had finished 20 ms before \
-             that read began, and process 1's write of 5 had finished 10 ms before process 3's \
-             write of 6 began",
+             process 4 read 5 (70 ms to 80 ms), but process 1's write of 5 was followed 10 ms later \
+             by process 3's write of 6, and process 2's read of 6 had finished 20 ms before the \
+             read of 5 began",
         ),
         (
             vec![

@@ -1,7 +1,8 @@
 //! Turns a counterexample into a one-sentence explanation and a list of the operations involved.
 //!
-//! For example: "stale read: process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's
-//! write of 18 had finished 12 ms before that read began".
+//! For example: "stale read: process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 1's
+//! write of 17 was followed 80 ms later by process 2's write of 18, which had finished 12 ms before
+//! that read began".
 //!
 //! If the algorithm supplied no explanation of its own, we try the common register anomalies: a
 //! value that was never written, read before it was written, read after it was overwritten,
@@ -353,56 +354,46 @@ impl Explainer<'_> {
             // Prefer a write, which is easier to understand than a read, and then the latest call.
             .max_by_key(|other| (self.effect(*other).writes.is_some(), other.call.returned))?;
 
-        let gap = self.format_gap(witness.call.returned?, observer.call.invoked);
         let claim = self.format_clause(observer);
-        let verb = self.operation_name(observer);
         let noun = self.format_noun(witness);
-        let sentence = format!("{claim}, but {noun} had finished {gap} before that {verb} began");
-        let anomaly = Some(self.classify_stale(observer, witness));
+        let gap = self.format_gap(witness.call.returned?, observer.call.invoked);
+        let verb = self.operation_name(observer);
+        let finished = if self.operation_name(witness) == verb {
+            format!("had finished {gap} before the {} began", self.describe(observer).noun)
+        } else {
+            format!("had finished {gap} before that {verb} began")
+        };
 
-        Some(match last_written {
+        let (reason, mentioned) = match last_written {
             LastWritten::Initially => {
                 let why = self.history.format_unwritten(value);
                 let until = if later_writers.is_empty() { "" } else { " until later" };
-                Reasoning {
-                    subject: Some(observer),
-                    anomaly,
-                    sentence: format!("{sentence}, and {why}{until}"),
-                    mentioned: vec![witness, observer],
-                }
+                (format!("{noun} {finished}, and {why}{until}"), vec![witness, observer])
             }
             LastWritten::By(writer, written_at) => {
-                let noun = self.format_noun(writer);
+                let followed_by = |next: IndexedCall| {
+                    let gap = self.format_gap(written_at, next.call.invoked);
+                    let next = self.format_noun(next);
+                    format!("{} was followed {gap} later by {next}", self.format_noun(writer))
+                };
+                // A witness that overlaps the write proves the order through the value that it saw.
                 if written_at > witness.call.invoked
                     && let Some(source) = self.earliest_observed_write(witness)
                 {
-                    let gap = self.format_gap(written_at, source.call.invoked);
-                    let first = self.format_noun(source);
-                    let why = format!("{noun} had finished {gap} before {first} began");
-                    let mentioned = vec![writer, source, witness, observer];
-                    return Some(Reasoning {
-                        subject: Some(observer),
-                        anomaly,
-                        sentence: format!("{sentence}, and {why}"),
-                        mentioned,
-                    });
-                }
-
-                let gap = self.format_gap(written_at, witness.call.invoked);
-                let later = if self.operation_name(witness) == verb {
-                    format!("the {}", self.describe(witness).noun)
+                    let reason = format!("{}, and {noun} {finished}", followed_by(source));
+                    (reason, vec![writer, source, witness, observer])
                 } else {
-                    format!("that {}", self.operation_name(witness))
-                };
-                let why = format!("{noun} had finished {gap} before {later} began");
-                let mentioned = vec![writer, witness, observer];
-                Reasoning {
-                    subject: Some(observer),
-                    anomaly,
-                    sentence: format!("{sentence}, and {why}"),
-                    mentioned,
+                    let reason = format!("{}, which {finished}", followed_by(witness));
+                    (reason, vec![writer, witness, observer])
                 }
             }
+        };
+
+        Some(Reasoning {
+            subject: Some(observer),
+            anomaly: Some(self.classify_stale(observer, witness)),
+            sentence: format!("{claim}, but {reason}"),
+            mentioned,
         })
     }
 
