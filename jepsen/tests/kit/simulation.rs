@@ -159,8 +159,8 @@ fn public_methods(type_name: &str, path: &str) -> Vec<String> {
 fn simulator_calls_every_public_request_method() {
     let mut uncalled = public_methods("Handle", "../src/handle/mod.rs");
     uncalled.extend(public_methods("Client", "../src/client/mod.rs"));
-    let others = ["Lead::write", "Write::wait", "Write::turn", "Turn::send", "Turn::once"];
-    uncalled.extend(others.map(str::to_owned));
+    uncalled.extend(["Write::wait", "Write::turn", "Write::fenced"].map(str::to_owned));
+    uncalled.extend(["Turn::send", "Turn::once", "Turn::fenced", "Lead::write"].map(str::to_owned));
     let constructors = ["Client::connect", "Client::connect_tls", "Client::with_transport"];
     uncalled.retain(|method| !constructors.contains(&method.as_str()));
     assert!(uncalled.len() >= 30, "only these methods were found: {uncalled:?}");

@@ -1,8 +1,9 @@
 //! A workload of workers that wait for [`Jobs`], and of watchers that follow the queues.
 //!
 //! Both call through a `Client` or a node's `Handle`, and some workers are far from the cluster. A
-//! worker uses `wait` or `turn`. It may cancel its call, drop its turn, or hold it until it has
-//! expired. It may also die: it then keeps its place in line, but never uses its turn.
+//! worker uses `wait` or `turn`, sometimes from a leader task. It may cancel its call, drop its turn,
+//! or hold it until it has expired. It may also die: it then keeps its place in line, but never uses
+//! its turn.
 //!
 //! The calls go into the run's history, so the usual oracles find a command that ran twice, or
 //! despite a definite error. A `turn` that is cancelled or dropped counts as a definite error.
@@ -16,13 +17,14 @@
 //! second, and then rejoins behind it. So [`eventually`] allows far more time than a job needs.
 
 use std::{
-    cell::RefCell, collections::BTreeMap, ops::Range, pin::pin, rc::Rc, sync::Arc, time::Duration,
+    cell::RefCell, collections::BTreeMap, future::pending, ops::Range, pin::pin, rc::Rc, sync::Arc,
+    time::Duration,
 };
 
 use futures_util::future::{BoxFuture, Either, select};
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
-use sixbells::{Client, Error, Handle, call::Write, runtime::AsyncRuntime};
-use tokio::sync::oneshot;
+use sixbells::{Client, Error, Handle, Lead, Node, call::Write, runtime::AsyncRuntime};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     generator::{Op, OpResult},
@@ -33,7 +35,7 @@ use crate::{
     sim::{
         Host, OpOutcome, SimRuntime,
         client::Clients,
-        cluster::{Cluster, observer::Subject},
+        cluster::{Cluster, observer::Subject, process::RunningNode},
         invariants::liveness::eventually,
         plan::{Plan, RoutingPolicy, variation},
         world,
@@ -114,6 +116,13 @@ enum Method {
     SendTurn,
     HoldTurn,
     DropTurn,
+}
+
+/// What protects the command of one call.
+enum Protection {
+    None,
+    Key(u64),
+    Fence(Lead<Subject<Jobs>>),
 }
 
 /// A worker, a watcher, or the producer of the final check.
@@ -231,7 +240,12 @@ impl Caller {
             let uses_client = self.is_far() || self.rng.random();
             let access = if uses_client { Access::Client } else { Access::Handle };
             let current = route.take().unwrap_or_else(|| self.draw_route(access));
-            if self.take(&current, queue, behaviour, method).await != OpOutcome::Ok {
+            let outcome = if !is_reliable && !self.is_far() && self.rng.random_bool(0.2) {
+                self.take_as_leader(queue, behaviour, method).await
+            } else {
+                self.take(&current, queue, behaviour, method).await
+            };
+            if outcome != OpOutcome::Ok {
                 SimRuntime::sleep(RETRY_DELAY).await;
             } else if self.rng.random_bool(0.7) {
                 route = Some(current);
@@ -252,16 +266,11 @@ impl Caller {
         let command = self.invoke(route, Command::Take { queue, guard });
         let number = command.number;
         let key = self.rng.random_bool(0.4).then_some(number);
-        let send = |route: &Route, command, method| {
+        let send = |route: &Route, command, method: Method| {
             let client = route.client.clone();
             move |handle| {
                 let write = prepare(client.as_ref(), &handle, command);
-                async move {
-                    match method {
-                        Method::Wait => call_wait(write, key, behaviour).await,
-                        _ => call_turn(write, key, behaviour, method).await,
-                    }
-                }
+                method.call(write, key.map_or(Protection::None, Protection::Key), behaviour)
             }
         };
         let mut reply = self.call(route, send(route, command.clone(), method)).await;
@@ -286,6 +295,29 @@ impl Caller {
                 None => "waiters: a handle took a job",
             });
         }
+        self.complete(number, reply)
+    }
+
+    /// Like [`take`](Self::take), but from a leader task, to which the command is fenced.
+    async fn take_as_leader(
+        &self,
+        queue: usize,
+        behaviour: Behaviour,
+        method: Method,
+    ) -> OpOutcome {
+        let Some(leader) = self.cluster.leader() else { return OpOutcome::Fail };
+        let Some(node) = self.cluster.running(leader).and_then(RunningNode::strong) else {
+            return OpOutcome::Fail;
+        };
+
+        let route = Route { node: leader, client: None };
+        let command = self.invoke(&route, Command::Take { queue, guard: Count::Waiting });
+        let number = command.number;
+        let send = move |handle| {
+            let write = prepare(None, &handle, command);
+            with_lead(node, move |lead| method.call(write, Protection::Fence(lead), behaviour))
+        };
+        let reply = self.call(&route, send).await;
         self.complete(number, reply)
     }
 
@@ -432,17 +464,56 @@ impl Behaviour {
     }
 }
 
-async fn call_wait(write: Take, key: Option<u64>, behaviour: Behaviour) -> Reply {
+impl Method {
+    async fn call(self, write: Take, protection: Protection, behaviour: Behaviour) -> Reply {
+        match self {
+            Self::Wait => call_wait(write, protection, behaviour).await,
+            _ => call_turn(write, protection, behaviour, self).await,
+        }
+    }
+}
+
+/// Runs `call` with the guard of a leader task. Like a task that the leader task has spawned, `call`
+/// is not cancelled when the node loses its leadership, so only the fence can stop its command.
+async fn with_lead<F: Future<Output = Reply>>(
+    node: Arc<Node<Subject<Jobs>>>,
+    call: impl FnOnce(Lead<Subject<Jobs>>) -> F,
+) -> Reply {
+    let (sender, mut leads) = mpsc::unbounded_channel();
+    let leader_task = node.while_leading(|lead| {
+        drop(sender.send(lead));
+        pending()
+    });
+    let call = async {
+        let lead = SimRuntime::timeout(CLIENT_DEADLINE, leads.recv()).await.ok().flatten();
+        call(lead.ok_or(Error::NotLeader { leader: None })?).await
+    };
+    match select(pin!(call), pin!(leader_task)).await {
+        Either::Left((reply, _)) => reply,
+        Either::Right(((), call)) => call.await,
+    }
+}
+
+async fn call_wait(write: Take, protection: Protection, behaviour: Behaviour) -> Reply {
     world::reach("Write::wait");
     let limit = if let Behaviour::WaitsFor(limit) = behaviour { limit } else { LONG_LIMIT };
-    let call: BoxFuture<'static, Reply> = match key {
-        Some(key) => Box::pin(write.wait(limit).once(key.to_be_bytes())),
-        None => write.wait(limit).into_future(),
+    let call: BoxFuture<'static, Reply> = match protection {
+        Protection::None => write.wait(limit).into_future(),
+        Protection::Key(key) => Box::pin(write.wait(limit).once(key.to_be_bytes())),
+        Protection::Fence(lead) => {
+            world::reach("Write::fenced");
+            Box::pin(async move { write.wait(limit).fenced(&lead).await })
+        }
     };
     behaviour.run(call).await.unwrap_or_else(|| Err(Error::Unknown("the call was dropped".into())))
 }
 
-async fn call_turn(write: Take, key: Option<u64>, behaviour: Behaviour, method: Method) -> Reply {
+async fn call_turn(
+    write: Take,
+    protection: Protection,
+    behaviour: Behaviour,
+    method: Method,
+) -> Reply {
     world::reach("Write::turn");
     let write = if let Behaviour::WaitsFor(limit) = behaviour { write.wait(limit) } else { write };
     let Some(turn) = behaviour.run(write.turn()).await else {
@@ -460,14 +531,18 @@ async fn call_turn(write: Take, key: Option<u64>, behaviour: Behaviour, method: 
         SimRuntime::sleep(HOLD_TIME).await;
     }
 
-    match key {
-        Some(key) => {
+    match protection {
+        Protection::None => {
+            world::reach("Turn::send");
+            turn.send().await
+        }
+        Protection::Key(key) => {
             world::reach("Turn::once");
             turn.once(key.to_be_bytes()).await
         }
-        None => {
-            world::reach("Turn::send");
-            turn.send().await
+        Protection::Fence(lead) => {
+            world::reach("Turn::fenced");
+            turn.fenced(&lead).await
         }
     }
 }
