@@ -44,6 +44,29 @@ fn waiting_proposals_are_batched_in_order() {
     assert_eq!(flushed.try_recv(), Err(oneshot::error::TryRecvError::Empty), "still pending");
 }
 
+#[test]
+fn cut_spares_the_first_command_and_divides_no_batch() {
+    let queue = Arc::new(ProposalQueue::default());
+    let _timer = queue.submit_timestamped(Vec::new(), 0);
+    let mut independent = submit(&queue, &[1, 2]);
+    let batch = Proposals::AllOrNone([3, 4, 5].into_iter().map(|n| proposal(n, 8)).collect());
+    let (_, mut batch) = queue.enqueue(batch, Timestamp::IfEnabled, None, 0, None);
+    let _last = submit(&queue, &[6]);
+    let mut entry = queue.next_batch(false, WIDE).unwrap();
+    entry.reserve_tick_position(ClusterVersion::LEGACY);
+
+    let cuts = Vec::from_iter((0..=6).map(|running| entry.next_cut(running)));
+    assert_eq!(cuts, [Some(2), Some(2), Some(3), Some(6), Some(6), Some(6), None]);
+
+    entry.cut_short(2, ClusterVersion::LEGACY);
+    assert_eq!(request_ids(&entry), [0, 1, 0, 0, 0, 0, 0]);
+    assert!(is_rejected(&mut batch));
+
+    entry.complete(Ok((ID, vec![Outcome::NoResult; 7])));
+    let (_, outcomes) = independent.try_recv().unwrap().unwrap();
+    assert_eq!(outcomes[..], [Outcome::NoResult, Outcome::Refused(TrialRefusal::NoTime)]);
+}
+
 /// A submission stays in one batch even if it exceeds the batch size.
 #[test]
 fn submission_is_never_split_and_full_batch_does_not_wait() {

@@ -27,22 +27,53 @@ const TRIAL_TTL_US: u64 = 3_000_000;
 /// How long one call must run before the node can fail its liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The position of the command that is being applied, or 0 if there is none. A position combines
-/// the entry's log index with the command's offset in the entry.
+/// Lets other tasks follow the application of an entry, and lets the leader shorten a trial.
+///
+/// Each field is a position, or 0 for none. A position combines the entry's log index with a
+/// proposal's offset in the entry.
 #[derive(Debug, Default)]
-pub(crate) struct RunningCall(AtomicU64);
+pub(crate) struct RunningCall {
+    position: AtomicU64,
+    stop_at: AtomicU64,
+    stopped_at: AtomicU64,
+}
 
 impl RunningCall {
     pub(crate) fn begin(&self, position: u64) {
-        self.0.store(position, Relaxed);
+        self.position.store(position, Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        self.0.store(0, Relaxed);
+        self.position.store(0, Relaxed);
     }
 
+    /// The position of the proposal that is being applied.
     pub(crate) fn position(&self) -> Option<u64> {
-        Some(self.0.load(Relaxed)).filter(|position| *position != 0)
+        Some(self.position.load(Relaxed)).filter(|position| *position != 0)
+    }
+
+    /// Asks a trial to skip its commands from `position` on. This has no effect if the trial has
+    /// already reached that position, so only [`stopped_at`](Self::stopped_at) says what it skipped.
+    pub(crate) fn ask_to_stop_at(&self, position: u64) {
+        self.stop_at.store(position, Relaxed);
+    }
+
+    /// Whether to skip a command at `position`. Must be called for each proposal, in order.
+    #[inline]
+    pub(crate) fn skips(&self, position: u64) -> bool {
+        let stop_at = self.stop_at.load(Relaxed);
+        if stop_at == 0 {
+            return false;
+        }
+        if stop_at == position && self.stopped_at().is_none() {
+            self.stopped_at.store(position, Relaxed);
+        }
+        self.stopped_at().is_some_and(|stopped_at| stopped_at <= position)
+    }
+
+    /// The position from which a trial has skipped the commands.
+    pub(crate) fn stopped_at(&self) -> Option<u64> {
+        Some(self.stopped_at.load(Relaxed)).filter(|position| *position != 0)
     }
 }
 
@@ -271,6 +302,20 @@ mod tests {
             });
             assert_eq!(failed_at, Some(expected));
         }
+    }
+
+    #[test]
+    fn trial_stops_only_at_a_requested_position_and_stays_stopped() {
+        let call = RunningCall::default();
+        assert!(!call.skips(1));
+        call.ask_to_stop_at(1);
+        assert!(!call.skips(2), "the request came too late");
+
+        call.ask_to_stop_at(4);
+        assert_eq!([3, 4].map(|position| call.skips(position)), [false, true]);
+        call.ask_to_stop_at(6);
+        assert_eq!([5, 6].map(|position| call.skips(position)), [true, true]);
+        assert_eq!(call.stopped_at(), Some(4));
     }
 
     #[test]

@@ -111,21 +111,3 @@ async fn two_stuck_calls_suspend_their_method_but_no_other() {
     handle.write(Push(3)).await.unwrap();
     assert_eq!(items(&node).await, [1, 2, 3]);
 }
-
-#[tokio::test(start_paused = true)]
-async fn a_call_that_gets_stuck_in_an_abandoned_trial_is_counted() {
-    let cluster = Cluster::catching_panics().await;
-    let leader = cluster.at(1);
-    // Cheap commands widen the window, so that the slow ones share an entry.
-    leader.write_many(vec![Counted(5); 100]).await;
-    set_apply_cost_hook(Some(|_| Duration::from_millis(400)));
-
-    let commands = (2..30).map(Push).chain([EndlessIfOdd(99)]);
-    let mut results = join_all(commands.map(|command| leader.write(command))).await;
-    results.pop().unwrap().unwrap_err();
-    sleep_secs(1).await;
-    set_apply_cost_hook(None);
-
-    let warnings = || cluster.status(1).warnings.join("\n");
-    eventually("the call is reported", || warnings().contains("`EndlessIfOdd`")).await;
-}
