@@ -108,7 +108,7 @@ pub(crate) struct NodeContext<R: Runtime> {
 
 impl<R: Runtime> NodeContext<R> {
     /// Raises or clears the warning about the trials that are still stuck.
-    pub(crate) fn warn_of_stuck_trials(&self) {
+    pub(crate) fn update_stuck_trial_warning(&self) {
         let calls = self.stats.stuck_trials.calls();
         let methods: BTreeSet<_> =
             calls.iter().map(|call| call.method.unwrap_or("apply")).collect();
@@ -119,7 +119,7 @@ impl<R: Runtime> NodeContext<R> {
                 self.identity.node
             )
         });
-        self.warnings.set(WarningKind::StuckTrial, text);
+        self.warnings.set_without_logging(WarningKind::StuckTrial, text);
     }
 
     pub(super) fn seeds(&self) -> &[Peer] {

@@ -1,5 +1,7 @@
 //! Tests that a command that outlasts `request_timeout` is kept out of the log.
 
+use std::{io, mem};
+
 use super::{Command::EndlessIfOdd, *};
 
 const RAN_TOO_LONG: &str = "ran for longer than";
@@ -110,4 +112,42 @@ async fn two_stuck_calls_suspend_their_method_but_no_other() {
     assert_overloaded(handle.write(EndlessIfOdd(4)).await, "other calls of this method are stuck");
     handle.write(Push(3)).await.unwrap();
     assert_eq!(items(&node).await, [1, 2, 3]);
+}
+
+#[test]
+fn a_blocked_log_writer_does_not_prolong_the_pause() {
+    static LOG_GATE: Mutex<()> = Mutex::new(());
+    struct BlockedPipe;
+    impl io::Write for BlockedPipe {
+        fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+            if String::from_utf8_lossy(line).contains("has outlasted") {
+                // Block only the task. This runtime lacks the watchdog that keeps timers running.
+                tokio::task::block_in_place(|| drop(LOG_GATE.lock()));
+            }
+            Ok(line.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let log = logging::isolated(tracing_subscriber::fmt().with_writer(|| BlockedPipe));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(4)
+        .on_thread_start(move || mem::forget(tracing::dispatcher::set_default(&log)))
+        .enable_all()
+        .build()
+        .unwrap();
+    let _blocked = LOG_GATE.lock().unwrap();
+
+    runtime.block_on(async {
+        let mut hosts = Hosts::new(1, Config::default());
+        let builder = hosts.builder::<List>(1).catch_panics(true);
+        let node = builder.start_on(hosts.environment(1)).await.unwrap();
+        node.handle().write(Push(1)).await.unwrap();
+        node.handle().write(EndlessIfOdd(9)).await.unwrap_err();
+        node.handle().write(Push(2)).await.unwrap();
+        assert!(node.status().warnings.concat().contains("`EndlessIfOdd`"));
+    });
 }
