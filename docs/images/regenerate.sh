@@ -16,14 +16,18 @@ screenshot() {
     --force-device-scale-factor=1.5 --window-size="$3" --screenshot="$images/$2" "file://$1"
 }
 
-cargo jepsen contrast --store "$work"
-screenshot "$work/latest/contrast.html" contrast.png 1200,1410
-# Keep only the chart of the partition. Adjust the box if the report's layout changes.
-python3 - "$images/contrast.png" <<'EOF'
+# Usage: crop IMAGE LEFT TOP RIGHT BOTTOM. Adjust the box if the report's layout changes.
+crop() {
+  python3 - "$images/$1" "${@:2}" <<'EOF'
 import sys
 from PIL import Image
-Image.open(sys.argv[1]).crop((18, 692, 1782, 1530)).save(sys.argv[1], optimize=True)
+Image.open(sys.argv[1]).crop(tuple(map(int, sys.argv[2:]))).save(sys.argv[1], optimize=True)
 EOF
+}
+
+cargo jepsen contrast --store "$work"
+screenshot "$work/latest/contrast.html" contrast.png 1200,1410
+crop contrast.png 18 692 1782 1530 # the chart of the partition
 
 # The history contains a stale read, so the checker must exit with 1.
 status=0
@@ -31,5 +35,6 @@ cargo jepsen check docs/images/stale-read.edn --model register --html "$work/tim
   status=$?
 [ "$status" = 1 ]
 screenshot "$work/timeline.html" timeline.png 1200,900
+crop timeline.png 48 906 1200 1210 # the timeline
 
 python3 "$images/chart.py"
