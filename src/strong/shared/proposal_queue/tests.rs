@@ -60,11 +60,12 @@ fn cut_spares_the_first_command_and_divides_no_batch() {
 
     entry.cut_short(2, ClusterVersion::LEGACY);
     assert_eq!(request_ids(&entry), [0, 1, 0, 0, 0, 0, 0]);
-    assert!(is_rejected(&mut batch));
+    let no_time = Outcome::Refused(TrialRefusal::NoTime);
+    assert_eq!(batch.try_recv().unwrap().unwrap().1[..], vec![no_time.clone(); 3]);
 
     entry.complete(Ok((ID, vec![Outcome::NoResult; 7])));
     let (_, outcomes) = independent.try_recv().unwrap().unwrap();
-    assert_eq!(outcomes[..], [Outcome::NoResult, Outcome::Refused(TrialRefusal::NoTime)]);
+    assert_eq!(outcomes[..], [Outcome::NoResult, no_time]);
 }
 
 /// A submission stays in one batch even if it exceeds the batch size.

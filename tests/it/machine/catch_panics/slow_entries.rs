@@ -51,6 +51,47 @@ async fn a_slow_entry_tries_its_first_commands_once_and_the_others_never() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rejection_is_not_blamed_on_an_earlier_stuck_call() {
+    let cluster = cluster_with_a_wide_window().await;
+    let leader = cluster.at(1);
+    leader.write(Command::EndlessIfOdd(9)).await.unwrap_err();
+    sleep_secs(30).await;
+    lead_with(cluster.node(1)).await;
+    leader.write_many(vec![Counted(5); 1_000]).await;
+    set_apply_cost_hook(Some(|_| Duration::from_secs(2)));
+
+    let mut results = join_all((2..6).map(|item| leader.write(Push(item)))).await;
+    assert_overloaded(results.pop().unwrap(), "earlier in its log entry");
+}
+
+/// The second trial is slow, and skips the command that made its successor panic in the first.
+#[tokio::test(start_paused = true)]
+async fn a_panic_that_needed_a_rejected_command_is_not_reported() {
+    static IS_SLOW: AtomicBool = AtomicBool::new(false);
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<List>(1).catch_panics(true);
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let handle = node.handle();
+    handle.write_many(vec![Counted(5); 100]).await;
+    set_copy_cost_hook(Some(|_| {
+        IS_SLOW.store(true, Ordering::Relaxed);
+        Duration::ZERO
+    }));
+    set_apply_cost_hook(Some(|_| {
+        let is_slow = IS_SLOW.load(Ordering::Relaxed) && trials_of(800) < 2;
+        Duration::from_secs(if is_slow { 3 } else { 0 })
+    }));
+
+    let commands = [Counted(800), Push(7), PushNew(7)];
+    let mut results = join_all(commands.map(|command| handle.write(command))).await;
+
+    assert_eq!(results.remove(0), Ok(()));
+    for result in results {
+        assert_overloaded(result, "earlier in its log entry");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_leader_hands_over_despite_many_calls_from_one_process() {
     let cluster = cluster_with_a_wide_window().await;
     let client = cluster.client::<List>();
