@@ -62,6 +62,18 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), stdout + &String::from_utf8_lossy(&output.stderr))
 }
 
+#[track_caller]
+fn assert_careless_seed_is_valid(mode: &str, seed: &str) {
+    let (code, output) = sim(&["--careless", "--mode", mode, "--seed", seed]);
+    assert_eq!(code, Some(0), "{output}");
+}
+
+/// The learner has voted, but has no log. It keeps the other founders from restoring a backup.
+#[test]
+fn learner_of_a_lost_cluster_says_why_no_new_one_forms() {
+    assert_careless_seed_is_valid("strong", "395821919");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();

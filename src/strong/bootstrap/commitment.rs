@@ -185,6 +185,16 @@ impl<R: Runtime> Bootstrap<R> {
         self.ctx.cluster_meta.join::<R>(0).await
     }
 
+    /// Waits until a node that a leader has added has a log. If that leader's cluster is lost first,
+    /// this node keeps the other founders from forming a new one, so it must say why.
+    pub(super) async fn wait_for_first_entry(&self) {
+        while !self.ctx.has_log() && !self.ctx.is_closed() {
+            self.update_stall_warning(self.is_bound_elsewhere()).await;
+            R::sleep(super::IDLE_POLL_INTERVAL).await;
+        }
+        self.ctx.warnings.clear(WarningKind::BootstrapStalled);
+    }
+
     /// Whether a node without a known coordinator cannot commit to an attempt of its `peers`.
     fn is_bound_elsewhere(&self) -> bool {
         let peers = &self.ctx.cluster_meta.peers;

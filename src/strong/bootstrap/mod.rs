@@ -122,7 +122,7 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     /// Takes part in the bootstrap, as the coordinator if that role falls to this node. Returns
-    /// once the node is initialized or closed.
+    /// once the node has a log, or is closed.
     pub(super) async fn run(&self) -> Result<(), Error> {
         let mut interval = FIRST_POLL_INTERVAL;
         let mut progress = Progress {
@@ -149,6 +149,7 @@ impl<R: Runtime> Bootstrap<R> {
         self.clear_waiting_warnings();
         self.warn_if_backup_unused();
         self.finish_restore().await;
+        self.wait_for_first_entry().await;
         Ok(())
     }
 
