@@ -74,6 +74,12 @@ fn learner_of_a_lost_cluster_says_why_no_new_one_forms() {
     assert_careless_seed_is_valid("strong", "395821919");
 }
 
+/// The removed disk runs again, and its writes reach the successor through a wiped member.
+#[test]
+fn successor_delivers_the_notices_of_a_disk_that_ran_after_its_removal() {
+    assert_careless_seed_is_valid("eventual", "395823193");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
