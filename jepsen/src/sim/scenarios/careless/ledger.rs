@@ -68,6 +68,7 @@ pub(super) struct Ledger {
 
 struct Process {
     volume: VolumeId,
+    /// Its backup, until a warning names it. That can be just before the peer's data is durable.
     backup: Option<Backup>,
 }
 
@@ -229,10 +230,13 @@ impl Ledger {
     }
 
     pub(super) fn on_warning(&mut self, host: Host, text: &str) {
-        let Some(process) = self.processes.get(&host) else { return };
+        let Some(process) = self.processes.get_mut(&host) else { return };
+        let is_named = |backup: &mut Backup| text.contains(&*backup.path().to_string_lossy());
+        if text.contains("was not restored") {
+            process.backup.take_if(is_named);
+        }
         let volume = self.volumes.entry(process.volume).or_default();
-        if volume.unused_backup.take_if(|it| text.contains(&*it.path().to_string_lossy())).is_some()
-        {
+        if volume.unused_backup.take_if(is_named).is_some() {
             world::reach("careless: a warning named an unused backup");
         }
     }
