@@ -8,7 +8,9 @@ use super::{NODES_MAX, history::Entry, hosts::Hosts, note, pick};
 use crate::sim::{Host, SimRuntime, cluster::address};
 
 const ROUND: Duration = Duration::from_millis(500);
-const ROUNDS_MAX: u32 = 60;
+
+/// A node whose recovery was overruled tries for a minute to be removed, before it stops.
+const ROUNDS_MAX: u32 = 180;
 
 /// Repairs the cluster, and checks the state that it converges to.
 pub(super) async fn run(hosts: &mut Hosts) -> Result<(), String> {
@@ -70,15 +72,20 @@ async fn converge(hosts: &mut Hosts) -> Result<(BTreeSet<Host>, Vec<Entry>), Str
     Err(format!("the members have not converged:\n  {}", lines.join("\n  ")))
 }
 
-/// Makes `node` run with the right `peers`, on an empty volume if it has asked for one.
+/// Makes `node` run with the right `peers`, and with an empty volume or the newer application version
+/// if it has asked for one.
 async fn apply_remedy(hosts: &mut Hosts, node: Host) -> Result<(), String> {
     if hosts.by_id[&node].needs_wipe {
         hosts.keepers.remove(&node);
         hosts.mount_empty_volume(node);
     }
 
+    // The other side of a split may have agreed on the newer version without this node.
+    let is_outdated = hosts.is_split && hosts.status(node).is_some_and(|it| it.outdated.is_some());
+    hosts.host_mut(node).volume.is_upgraded |= is_outdated;
+
     let host = &hosts.by_id[&node];
-    let is_down = hosts.down().contains(&node);
+    let needs_start = is_outdated || hosts.down().contains(&node);
     let mut peers = hosts.founders.clone();
     peers.insert(node);
     if !host.volume.has_joined {
@@ -86,7 +93,9 @@ async fn apply_remedy(hosts: &mut Hosts, node: Host) -> Result<(), String> {
     }
 
     // Once a founder has joined, its list needs no keepers, but they do no harm.
-    if is_down || !peers.is_subset(&host.peers) || !host.peers.is_subset(&(&peers | &hosts.keepers))
+    if needs_start
+        || !peers.is_subset(&host.peers)
+        || !host.peers.is_subset(&(&peers | &hosts.keepers))
     {
         hosts.start(node, peers).await?;
     }
