@@ -63,8 +63,6 @@ pub(super) struct Hosts {
     /// Whether a forced recovery may have split the cluster.
     pub(super) is_split: bool,
     has_volume_returned: bool,
-    /// Whether the operator has tried to add a removed node again, without first emptying its volume.
-    pub(super) has_added_old_volume: bool,
     /// Whether the volumes that are not the founders' first run the newer application version.
     upgrades_new_volumes: bool,
     fsync: Range<Duration>,
@@ -89,7 +87,6 @@ impl Hosts {
             removed: BTreeSet::new(),
             is_split: false,
             has_volume_returned: false,
-            has_added_old_volume: false,
             upgrades_new_volumes: false,
             fsync: fsync / 2..fsync,
         };
@@ -300,7 +297,6 @@ impl Hosts {
 
     fn may_stop(&self, node: Host, code: Option<ErrorCode>) -> bool {
         let is_obsolete = self.removed.contains(&node) || self.by_id[&node].volume.was_replaced;
-        let was_wiped = !self.by_id[&node].earlier_volumes.is_empty();
         match code {
             Some(ErrorCode::Removed | ErrorCode::TooLate) if is_obsolete || self.is_split => {
                 world::reach("an obsolete node stopped");
@@ -308,10 +304,6 @@ impl Hosts {
             }
             Some(ErrorCode::TooLate) if self.has_volume_returned => {
                 world::reach("exempt: a member held a late write from a returned volume");
-                true
-            }
-            Some(ErrorCode::TooLate) if self.has_added_old_volume && was_wiped => {
-                world::reach("exempt: a wiped member held a late write from a removed volume");
                 true
             }
             _ => false,
