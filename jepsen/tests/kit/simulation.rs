@@ -88,6 +88,14 @@ fn node_that_was_added_again_stops_on_its_old_disk() {
     }
 }
 
+/// The survivor has missed an earlier recovery with more members, which have all restarted since.
+#[test]
+fn earlier_recovery_does_not_override_a_later_one() {
+    for seed in ["395829178", "395832247", "395833048"] {
+        assert_careless_seed_is_valid("eventual", seed);
+    }
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
