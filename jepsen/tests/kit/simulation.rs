@@ -96,6 +96,12 @@ fn earlier_recovery_does_not_override_a_later_one() {
     }
 }
 
+/// The survivor never learned the cluster ID. With a new one, a removed node could not be stopped.
+#[test]
+fn recovered_cluster_generates_no_second_id_after_an_addition() {
+    assert_careless_seed_is_valid("eventual", "395828001");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
