@@ -39,7 +39,7 @@ pub(crate) struct PeerState {
     /// The members at the time when the peer was found to have a new disk. Set until this node has
     /// decided whether it must deliver the old disk's revocation notices.
     pub(crate) members_at_disk_loss: Option<BTreeSet<NodeId>>,
-    /// Whether the peer may have had a disk of which this node has no record. Set until this node has
+    /// Whether this node restarted before it had recorded a disk for the peer. Set until it has
     /// looked for operations from an earlier disk.
     pub(super) was_disk_unrecorded: bool,
     /// The application version, if reported.
