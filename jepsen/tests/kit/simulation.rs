@@ -74,16 +74,10 @@ fn learner_of_a_lost_cluster_says_why_no_new_one_forms() {
     assert_careless_seed_is_valid("strong", "395821919");
 }
 
-/// The removed disk runs again, and its writes reach the successor through a wiped member.
-#[test]
-fn successor_delivers_the_notices_of_a_disk_that_ran_after_its_removal() {
-    assert_careless_seed_is_valid("eventual", "395823193");
-}
-
 /// No member has a record of the old disk, whose writes would reorder or replace final ones.
 #[test]
 fn node_that_was_added_again_stops_on_its_old_disk() {
-    for seed in ["395822901", "395830152", "395830744"] {
+    for seed in ["395822901", "395823193", "395830152", "395830744"] {
         assert_careless_seed_is_valid("eventual", seed);
     }
 }
