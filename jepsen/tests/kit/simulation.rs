@@ -96,6 +96,12 @@ fn recovered_cluster_generates_no_second_id_after_an_addition() {
     assert_careless_seed_is_valid("eventual", "395828001");
 }
 
+/// A removed member starts 30 ms after the recovery, which is less than a round trip.
+#[test]
+fn member_that_starts_just_after_a_recovery_does_not_override_it() {
+    assert_careless_seed_is_valid("eventual", "395832756");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
