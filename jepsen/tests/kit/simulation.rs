@@ -102,6 +102,12 @@ fn member_that_starts_just_after_a_recovery_does_not_override_it() {
     assert_careless_seed_is_valid("eventual", "395832756");
 }
 
+/// The other side has two members, and one of them is the survivor's own ID on another disk.
+#[test]
+fn recovered_node_yields_to_a_side_that_has_added_its_id_again() {
+    assert_careless_seed_is_valid("eventual", "395825703");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
