@@ -108,6 +108,12 @@ fn recovered_node_yields_to_a_side_that_has_added_its_id_again() {
     assert_careless_seed_is_valid("eventual", "395825703");
 }
 
+/// Each node of the losing side is wiped as soon as it stops, while the other one still runs.
+#[test]
+fn wiped_node_does_not_rejoin_the_side_that_has_lost() {
+    assert_careless_seed_is_valid("eventual", "395834992");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();

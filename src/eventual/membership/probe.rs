@@ -42,9 +42,19 @@ impl<R: Runtime> PeerProber<R> {
         peer: &Peer,
         timeout: Duration,
     ) -> Result<Option<HandshakeResponse>, Error> {
+        let members = self.ctx.membership().members.clone();
+        self.send_handshake_with(members, peer, timeout).await
+    }
+
+    /// Like [`Self::send_handshake`], but reports `members` instead of this node's membership.
+    pub(crate) async fn send_handshake_with(
+        &self,
+        members: EventualMembership,
+        peer: &Peer,
+        timeout: Duration,
+    ) -> Result<Option<HandshakeResponse>, Error> {
         let node = self.ctx.identity.node;
         let disk_id = self.ctx.identity.disk;
-        let members = self.ctx.membership().members.clone();
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
         // Instead of a request ID, send our protocol version and a short tag of our cluster ID.
         let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
