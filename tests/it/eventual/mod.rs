@@ -17,5 +17,6 @@ mod panics;
 mod receipts;
 mod relay;
 mod restarts;
+mod split_brain;
 mod storage;
 mod values;
