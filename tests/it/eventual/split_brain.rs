@@ -134,3 +134,26 @@ async fn new_node_joins_the_recovered_side_after_the_winners_have_failed() {
     cluster.converge().await;
     assert_eq!(cluster.funds(4).await, 98);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stale_members_do_not_stop_a_cluster_that_has_replaced_its_survivor() {
+    let mut cluster = formed_cluster(3).await;
+    crash(&mut cluster, 3);
+    cluster.nodes[&2].add(3, "moved").await.unwrap();
+    crash(&mut cluster, 1);
+    crash(&mut cluster, 2);
+
+    cluster.start_node(3).await;
+    recover(&cluster, 3, &[1, 2]).await;
+    add_node_4(&mut cluster, 3).await;
+    pay_final(&cluster, 4, 10).await;
+    crash(&mut cluster, 3);
+    recover(&cluster, 4, &[3]).await;
+
+    cluster.start_node(1).await;
+    cluster.start_node(2).await;
+    sleep_secs(10).await;
+    assert_eq!(cluster.nodes[&4].status().fault, None);
+    pay_final(&cluster, 4, 1).await;
+    assert_eq!(cluster.funds(4).await, 88);
+}
