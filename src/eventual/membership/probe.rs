@@ -97,20 +97,27 @@ impl<R: Runtime> PeerProber<R> {
     /// operations the remaining members have. Returns a message that tells the operator whether any
     /// writes are unreplicated.
     pub(crate) async fn record_exclusion(&self, members: &EventualMembership) -> String {
+        // A process may run under a member's ID without being that member. Its copy does not count.
+        let is_member = |node, its_members: &EventualMembership| {
+            !members.has_added(node, its_members) && !its_members.has_recovery_unknown_to(members)
+        };
+        let own_members = self.ctx.membership().members.clone();
+
         // Fetch fresh version vectors, because the members may have received more operations.
-        let requests = members.nodes.iter().map(async |(node, addr)| {
-            let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };
-            self.send_handshake(&peer, HANDSHAKE_TIMEOUT)
-                .await
-                .ok()
-                .flatten()
-                .map(|response| response.version_vector)
+        let requests = members.nodes.iter().map(async |(&node, addr)| {
+            let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
+            match self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await {
+                Ok(Some(it)) => is_member(node, &it.members).then_some(it.version_vector),
+                _ if is_member(node, &own_members) => {
+                    self.store.inspect(|it| it.peers().replicated_on(&[node].into())).ok()
+                }
+                _ => None,
+            }
         });
         let reported = join_all(requests).await.into_iter().flatten();
-        let known = self.store.inspect(|protocol| protocol.peers().replicated_on(&members.ids()));
         let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
         let mut replicated = VersionVector::new();
-        for (author, sequence) in reported.chain(known).chain(previously_logged).flatten() {
+        for (author, sequence) in reported.chain(previously_logged).flatten() {
             let highest = replicated.entry(author).or_default();
             *highest = sequence.max(*highest);
         }

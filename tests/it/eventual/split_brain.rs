@@ -157,3 +157,21 @@ async fn stale_members_do_not_stop_a_cluster_that_has_replaced_its_survivor() {
     pay_final(&cluster, 4, 1).await;
     assert_eq!(cluster.funds(4).await, 88);
 }
+
+/// Node 5's write is also on the old disk of node 4, which is not the member with that ID.
+#[tokio::test(start_paused = true)]
+async fn write_on_the_old_disk_of_a_member_does_not_count_as_replicated() {
+    let mut cluster = formed_cluster(5).await;
+    partition(&cluster, &[1, 2, 3], &[4, 5]);
+    cluster.pay(5, 10).await.unwrap();
+    let has_write = || cluster.nodes[&4].status().have == cluster.nodes[&5].status().have;
+    eventually("node 4 has the write", has_write).await;
+    remove(&cluster, 1, 4).await;
+    remove(&cluster, 1, 5).await;
+    crash(&mut cluster, 4);
+    cluster.nodes[&1].add(4, addr(4)).await.unwrap();
+
+    cluster.network.heal();
+    let reason = stop_reason(&mut cluster, 5).await;
+    assert!(reason.contains("might not have been replicated"), "{reason}");
+}
