@@ -22,6 +22,7 @@ use crate::{
     },
     status::eventual::VersionVector,
     transport::{Peer, protocol_version, rpc::Rpc},
+    types::text::format_list,
 };
 
 /// Sends handshake requests, without adopting anything from the responses.
@@ -131,11 +132,21 @@ impl<R: Runtime> PeerProber<R> {
 
         // If the write fails, the next start detects the exclusion again.
         let _ = self.store.persist_metadata(OperationLogEntry::Excluded { replicated }).await;
-        match has_unreplicated {
-            Ok(false) => "all of this node's writes have been replicated".into(),
-            _ => "some of this node's writes might not have been replicated; list them with \
+        let writes_note = match has_unreplicated {
+            Ok(false) => "all of this node's writes have been replicated",
+            _ => {
+                "some of this node's writes might not have been replicated; list them with \
                  `sixbells unreplicated --data-dir DIR`"
-                .into(),
+            }
+        };
+
+        if own_members.nodes.len() == 1 || !own_members.has_recovery_unknown_to(members) {
+            return writes_note.into();
         }
+        format!(
+            "{writes_note}. Stop all of nodes {} before you restart any of them, because an empty \
+             node can join the side that has lost",
+            format_list(own_members.nodes.keys())
+        )
     }
 }

@@ -96,8 +96,10 @@ async fn whole_losing_side_stops_if_one_of_its_ids_was_added_again() {
     cluster.nodes[&2].add(1, addr(1)).await.unwrap();
 
     cluster.network.heal();
-    stop_reason(&mut cluster, 1).await;
-    stop_reason(&mut cluster, 4).await;
+    for id in [1, 4] {
+        let reason = stop_reason(&mut cluster, id).await;
+        assert!(reason.contains("Stop all of nodes 1 and 4 before"), "{reason}");
+    }
     assert_rejoins_winners(&mut cluster, 1, 89).await;
 }
 
