@@ -1,5 +1,7 @@
 //! Tests which side stops after a forced recovery has removed members that are alive.
 
+use sixbells::ErrorCode;
+
 use super::operator::{
     crash, formed_cluster, once_unreachable, start_with_peers, stop_reason, swap_disk,
 };
@@ -176,4 +178,21 @@ async fn write_on_the_old_disk_of_a_member_does_not_count_as_replicated() {
     cluster.network.heal();
     let reason = stop_reason(&mut cluster, 5).await;
     assert!(reason.contains("might not have been replicated"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_is_refused_if_a_member_returns_while_it_waits_for_another_change() {
+    let cluster = formed_cluster(5).await;
+    cluster.isolate(1);
+    sleep_secs(5).await;
+
+    // The addition waits in vain for a quorum, and meanwhile node 2 becomes reachable.
+    let node = &cluster.nodes[&1];
+    let reconnect = async {
+        cluster.network.heal();
+        partition(&cluster, &[1], &[3, 4, 5]);
+    };
+    let (_, recovered, ()) =
+        tokio::join!(biased; node.add(6, addr(6)), node.recover([2, 3, 4, 5]), reconnect);
+    assert_eq!(recovered.unwrap_err().code(), ErrorCode::NotNow);
 }
