@@ -114,6 +114,12 @@ fn wiped_node_does_not_rejoin_the_side_that_has_lost() {
     assert_careless_seed_is_valid("eventual", "395834992");
 }
 
+/// The recovery waits for a member that has just shut down.
+#[test]
+fn operator_starts_no_lost_member_while_its_recovery_is_pending() {
+    assert_careless_seed_is_valid("eventual", "395841507");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
