@@ -120,6 +120,12 @@ fn operator_starts_no_lost_member_while_its_recovery_is_pending() {
     assert_careless_seed_is_valid("eventual", "395841507");
 }
 
+/// The successor has met both disks of a member, and restarts before all members have synced.
+#[test]
+fn restarted_successor_notices_a_lost_disk_that_it_never_recorded() {
+    assert_careless_seed_is_valid("eventual", "395860770");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();

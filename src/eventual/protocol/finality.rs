@@ -101,13 +101,10 @@ impl ProtocolState {
             if peer.disk_id == 0 || (frontier.is_none() && !peer.is_disk_in_use()) {
                 continue;
             }
-            let recorded = disks.entry(*node).or_insert(peer.disk_id);
-            if *recorded != peer.disk_id {
-                retired.insert(*recorded);
-            }
+            retired.extend(disks.get(node).filter(|recorded| **recorded != peer.disk_id));
             // Until its notices have a successor, the lost disk must be noticed again by a restart.
-            if peer.members_at_disk_loss.is_none() {
-                *recorded = peer.disk_id;
+            if !self.has_lost_disk(*node, peer) {
+                disks.insert(*node, peer.disk_id);
             }
         }
         (frontier.is_some() || record != self.finality).then_some(record)
