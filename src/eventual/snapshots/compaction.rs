@@ -345,6 +345,8 @@ impl<R: Runtime> SnapshotService<R> {
         })?;
         self.health.warnings.clear(WarningKind::Undecodable);
 
+        self.store
+            .inspect(|protocol| protocol.check_same_backup(from, &final_prefix.covered))??;
         let should_install = self
             .store
             .inspect(|protocol| protocol.should_install(state.op_count, &final_prefix))?;

@@ -229,6 +229,36 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
 }
 
+/// Node 2 meets the restored node while it is still empty, and then copies the state from before the
+/// restore from node 3.
+#[tokio::test(start_paused = true)]
+async fn restore_is_not_undone_through_a_wiped_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("account.backup");
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(1, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.nodes[&1].backup(&file).await.unwrap();
+    cluster.pay(1, 50).await.unwrap();
+    cluster.converge().await;
+
+    for id in [1, 2, 3] {
+        cluster.shut_down(id).await;
+    }
+    cluster.storage.insert(2, NodeStorage::default());
+    cluster.start_node(2).await;
+    cluster.start_node(3).await;
+    cluster.traffic.delays.lock().unwrap().insert((1, 2), Duration::from_millis(200));
+    let restored = restore_node_1(&mut cluster, &file).await;
+    let have = |id| cluster.nodes[&id].status().have;
+    eventually("node 2 has the old state", || have(2) == have(3)).await;
+
+    cluster.restart_on(3, NodeStorage::default()).await;
+    TokioRuntime::sleep(Duration::from_secs(10)).await;
+    assert_eq!(restored.handle().read(()).await, Ok(99));
+    assert_eq!(restored.why().await.findings[0].cause, Cause::TwoClusters);
+}
+
 #[tokio::test(start_paused = true)]
 async fn eventual_backup_restores_into_both_modes() {
     let dir = tempfile::tempdir().unwrap();
