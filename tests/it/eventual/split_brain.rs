@@ -196,3 +196,27 @@ async fn recovery_is_refused_if_a_member_returns_while_it_waits_for_another_chan
         tokio::join!(biased; node.add(6, addr(6)), node.recover([2, 3, 4, 5]), reconnect);
     assert_eq!(recovered.unwrap_err().code(), ErrorCode::NotNow);
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_stale_member_does_not_stop_a_cluster_that_has_grown_with_the_same_ids() {
+    let mut cluster = formed_cluster(3).await;
+    crash(&mut cluster, 1);
+    remove(&cluster, 3, 1).await;
+    add_node_4(&mut cluster, 3).await;
+    pay_final(&cluster, 4, 10).await;
+    crash(&mut cluster, 2);
+    remove(&cluster, 3, 2).await;
+    crash(&mut cluster, 3);
+    crash(&mut cluster, 4);
+
+    cluster.start_node(1).await;
+    recover(&cluster, 1, &[2, 3]).await;
+    cluster.storage.insert(4, NodeStorage::default());
+    add_node_4(&mut cluster, 1).await;
+    pay_final(&cluster, 4, 1).await;
+
+    cluster.start_node(3).await;
+    sleep_secs(10).await;
+    pay_final(&cluster, 4, 1).await;
+    assert_eq!(cluster.funds(4).await, 97);
+}
