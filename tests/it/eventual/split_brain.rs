@@ -220,3 +220,29 @@ async fn one_stale_member_does_not_stop_a_cluster_that_has_grown_with_the_same_i
     pay_final(&cluster, 4, 1).await;
     assert_eq!(cluster.funds(4).await, 97);
 }
+
+#[tokio::test(start_paused = true)]
+async fn winners_do_not_yield_to_an_id_that_the_losing_side_has_reused() {
+    let mut cluster = formed_cluster(5).await;
+    partition(&cluster, &[1], &[2, 3, 4, 5]);
+    remove(&cluster, 3, 1).await;
+    pay_final(&cluster, 3, 10).await;
+    recover(&cluster, 1, &[2, 3, 4, 5]).await;
+
+    crash(&mut cluster, 2);
+    cluster.network.heal();
+    partition(&cluster, &[1, 2], &[3, 4, 5]);
+    cluster.nodes[&1].add(2, addr(2)).await.unwrap();
+    cluster.storage.insert(2, NodeStorage::default());
+    start_with_peers(&mut cluster, 2, &[1, 2]).await;
+    eventually("node 2 joins node 1", || cluster.nodes[&2].ready().is_ok()).await;
+    for id in [3, 4, 5] {
+        cluster.restart(id).await;
+    }
+
+    cluster.network.heal();
+    stop_reason(&mut cluster, 1).await;
+    stop_reason(&mut cluster, 2).await;
+    assert_eq!(cluster.nodes[&3].status().fault, None);
+    assert_eq!(cluster.funds(3).await, 89);
+}
