@@ -246,3 +246,17 @@ async fn winners_do_not_yield_to_an_id_that_the_losing_side_has_reused() {
     assert_eq!(cluster.nodes[&3].status().fault, None);
     assert_eq!(cluster.funds(3).await, 89);
 }
+
+#[tokio::test(start_paused = true)]
+async fn running_majority_merges_and_removes_every_node_of_the_losing_side() {
+    let mut cluster = formed_cluster(5).await;
+    partition(&cluster, &[1, 2], &[3, 4, 5]);
+    recover(&cluster, 1, &[3, 4, 5]).await;
+    pay_final(&cluster, 2, 10).await;
+
+    cluster.network.heal();
+    stop_reason(&mut cluster, 1).await;
+    stop_reason(&mut cluster, 2).await;
+    pay_final(&cluster, 3, 1).await;
+    assert_eq!(cluster.funds(3).await, 88);
+}
