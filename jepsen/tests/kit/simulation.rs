@@ -126,6 +126,12 @@ fn restarted_successor_notices_a_lost_disk_that_it_never_recorded() {
     assert_careless_seed_is_valid("eventual", "395860770");
 }
 
+/// The loser of two recoveries needs a minute to stop, and its other member is wiped meanwhile.
+#[test]
+fn wiped_node_does_not_rejoin_a_node_that_is_sending_its_log_to_the_winners() {
+    assert_careless_seed_is_valid("eventual", "395863418");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
