@@ -132,6 +132,12 @@ fn wiped_node_does_not_rejoin_a_node_that_is_sending_its_log_to_the_winners() {
     assert_careless_seed_is_valid("eventual", "395863418");
 }
 
+/// Both sides have forced a recovery and added node 1, so neither yields.
+#[test]
+fn operator_ends_a_split_in_which_both_sides_have_added_one_id() {
+    assert_careless_seed_is_valid("eventual", "395844132");
+}
+
 #[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();

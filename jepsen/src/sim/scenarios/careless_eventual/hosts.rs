@@ -60,6 +60,8 @@ pub(super) struct Hosts {
     pub(super) keepers: BTreeSet<Host>,
     /// The nodes that the operator has tried to remove, with or without a vote.
     pub(super) removed: BTreeSet<Host>,
+    /// How often each node has been added.
+    pub(super) addition_counts: BTreeMap<Host, u32>,
     /// Whether a forced recovery may have split the cluster.
     pub(super) is_split: bool,
     has_volume_returned: bool,
@@ -85,6 +87,7 @@ impl Hosts {
             history: Rc::default(),
             keepers: [keeper].into(),
             removed: BTreeSet::new(),
+            addition_counts: BTreeMap::new(),
             is_split: false,
             has_volume_returned: false,
             upgrades_new_volumes: false,

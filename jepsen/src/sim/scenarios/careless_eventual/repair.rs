@@ -5,12 +5,15 @@ use std::{collections::BTreeSet, time::Duration};
 use sixbells::runtime::AsyncRuntime;
 
 use super::{NODES_MAX, history::Entry, hosts::Hosts, note, pick};
-use crate::sim::{Host, SimRuntime, cluster::address};
+use crate::sim::{Host, SimRuntime, cluster::address, world};
 
 const ROUND: Duration = Duration::from_millis(500);
 
 /// A node whose recovery was overruled tries for a minute to be removed, before it stops.
 const ROUNDS_MAX: u32 = 180;
+
+/// How long the operator lets the sides of a split decide for themselves.
+const ROUNDS_BEFORE_CHOICE: u32 = 40;
 
 /// Repairs the cluster, and checks the state that it converges to.
 pub(super) async fn run(hosts: &mut Hosts) -> Result<(), String> {
@@ -44,7 +47,10 @@ async fn check_addition(hosts: &Hosts, members: &BTreeSet<Host>) -> Result<(), S
 
 /// Applies remedies until the members converge. Returns them and their final state.
 async fn converge(hosts: &mut Hosts) -> Result<(BTreeSet<Host>, Vec<Entry>), String> {
-    for _ in 0..ROUNDS_MAX {
+    for round in 0..ROUNDS_MAX {
+        if hosts.is_split && round == ROUNDS_BEFORE_CHOICE {
+            wipe_side_with_taken_ids(hosts).await?;
+        }
         for node in hosts.by_id.keys().copied().collect::<Vec<_>>() {
             apply_remedy(hosts, node).await?;
         }
@@ -70,6 +76,28 @@ async fn converge(hosts: &mut Hosts) -> Result<(BTreeSet<Host>, Vec<Entry>), Str
         })
         .collect();
     Err(format!("the members have not converged:\n  {}", lines.join("\n  ")))
+}
+
+/// Wipes a side if both sides have added half or more of its IDs, and those run on the other side.
+/// Neither side can then tell which one is stale, so the manual leaves the choice to the operator.
+async fn wipe_side_with_taken_ids(hosts: &mut Hosts) -> Result<(), String> {
+    let is_serving = |node: Host| hosts.status(node).is_some_and(|it| it.waits_for.is_none());
+    let has_taken_ids = |node: &Host| {
+        let members = hosts.members_of(*node);
+        let taken = members.iter().filter(|other| {
+            let was_added_twice = hosts.addition_counts.get(other).is_some_and(|count| *count > 1);
+            was_added_twice && is_serving(**other) && hosts.members_of(**other) != members
+        });
+        is_serving(*node) && 2 * taken.count() >= members.len()
+    };
+
+    let side: Vec<Host> = hosts.running().into_iter().filter(has_taken_ids).collect();
+    for node in side {
+        world::reach("exempt: the operator had to choose a side");
+        hosts.stop(node).await?;
+        hosts.host_mut(node).needs_wipe = true;
+    }
+    Ok(())
 }
 
 /// Makes `node` run with the right `peers`, and with an empty volume or the newer application version
