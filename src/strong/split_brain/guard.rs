@@ -134,9 +134,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         };
 
         let bootstrap = AccidentalBootstrap {
-            // Only a restore or a forced recovery makes the log index jump this far.
-            is_restored: self.ctx.raft.metrics().borrow_watched().last_log_index
-                >= Some(INDEX_BUMP),
+            is_restored: self.is_restored_or_recovered(),
             is_single_node: self.is_single_node(),
             // The first write commits a cluster version, so a version shows that the cluster has
             // been written to. A node that was added after the bootstrap may not have applied that
@@ -187,13 +185,13 @@ impl<R: Runtime> SplitBrainGuard<R> {
     ) -> bool {
         let has_member =
             self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk_id);
-        let sender_is_original = self
-            .ctx
-            .cluster_meta
-            .previous_cluster()
-            .is_some_and(|original| original.cluster == cluster_id);
-        let is_fork =
-            (has_member || sender_is_original) && cluster_id != self.ctx.cluster_meta.cluster_id();
+        let descends_from_sender = match self.ctx.cluster_meta.previous_cluster() {
+            Some(original) => original.cluster == cluster_id,
+            // The recovered node may have been replaced before this node had probed it.
+            None => self.is_restored_or_recovered() && self.ctx.was_removed(member) == Ok(true),
+        };
+        let is_fork = (has_member || descends_from_sender)
+            && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
             self.fence.record_original_serving(self.ctx.uptime.now_us());
             self.fence_writes_and_warn(&format!(
@@ -202,6 +200,11 @@ impl<R: Runtime> SplitBrainGuard<R> {
             ));
         }
         is_fork
+    }
+
+    /// Only a restore or a forced recovery makes the log index jump this far.
+    fn is_restored_or_recovered(&self) -> bool {
+        self.ctx.raft.metrics().borrow_watched().last_log_index >= Some(INDEX_BUMP)
     }
 
     /// Rejects writes, and raises a warning that quotes `evidence`.
