@@ -55,12 +55,18 @@ impl Schema {
         self.compare_with(writer).missing_fields
     }
 
+    /// Returns the paths of the fields that this schema requires and `writer` lacks.
+    pub(super) fn unwritten_fields(&self, writer: &Schema) -> Vec<String> {
+        self.compare_with(writer).unwritten_fields
+    }
+
     fn compare_with<'a>(&'a self, writer: &'a Schema) -> SchemaComparison<'a> {
         let mut comparison = SchemaComparison {
             reader: self,
             writer,
             differences: Vec::new(),
             missing_fields: Vec::new(),
+            unwritten_fields: Vec::new(),
             visited: BTreeSet::new(),
             is_in_row: false,
         };
@@ -88,6 +94,7 @@ struct SchemaComparison<'a> {
     writer: &'a Schema,
     differences: Vec<Difference>,
     missing_fields: Vec<MissingField>,
+    unwritten_fields: Vec<String>,
     /// The reader's type name, the writer's type name and `is_in_row` for each comparison so far,
     /// so that recursive types terminate.
     visited: BTreeSet<(String, String, bool)>,
@@ -394,6 +401,7 @@ impl SchemaComparison<'_> {
             if field.is_undecided {
                 self.record(&path, Incompatibility::Undecided);
             } else if !field.optional {
+                self.unwritten_fields.push(path.clone());
                 self.record_unreadable(
                     &path,
                     format!("this field is missing and has no default. {MISSING_FIELD_ADVICE}"),

@@ -204,6 +204,39 @@ fn reintroduced_field_is_checked_again() {
 }
 
 #[test]
+fn new_parameter_needs_a_default_on_a_new_member_too() {
+    let [fewer, first] = [app_schema::<fewer::C>(0, &[]), app_schema::<first::C>(0, &[])];
+    let logged = encode(&fewer::C::Pay { to: 1 });
+
+    let on_upgrade = startup_rejection(&[fewer.clone(), first.clone()], &logged).unwrap();
+    assert!(on_upgrade.contains("`C::Pay.amount` has no default"), "{on_upgrade}");
+    assert_eq!(first.rejection_reason(&fewer, &BTreeSet::new()), Some(on_upgrade));
+
+    let declared = app_schema::<first::C>(0, &["C::Pay.amount"]);
+    assert_eq!(startup_rejection(&[fewer, declared], &logged), None);
+}
+
+#[test]
+fn parameter_that_returns_can_be_removed_again() {
+    let mut lagging = SchemaHistory::default();
+    lagging.record_start(&app_schema::<more::C>(0, &[]));
+    let mut canary = lagging.clone();
+
+    for release in 1..=4 {
+        let is_back = release % 2 == 0;
+        let version = if is_back { app_schema::<more::C> } else { app_schema::<first::C> };
+
+        canary.record_start(&version(release, &[]));
+        canary.merge_from_peer(1, 2, lagging.clone());
+        lagging.merge_from_peer(2, 1, canary.clone());
+        for history in [&canary, &lagging] {
+            assert_eq!(history.is_removed_parameter("C::Pay.fee"), !is_back, "release {release}");
+        }
+        lagging.record_start(&version(release, &[]));
+    }
+}
+
+#[test]
 fn new_member_learns_version_order_from_peers() {
     let [first, more] = [app_schema::<first::C>(0, &[]), app_schema::<more::C>(0, &[])];
     let (mut old_member, mut new_member) = (SchemaHistory::default(), SchemaHistory::default());

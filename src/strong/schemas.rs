@@ -328,7 +328,7 @@ impl<R: Runtime> SchemaChecker<R> {
 }
 
 /// The error for a command that `node` would misinterpret, as `consequence` describes.
-fn not_upgraded(node: NodeId, consequence: &str) -> Error {
+pub(super) fn not_upgraded(node: NodeId, consequence: &str) -> Error {
     Error::refused(
         ErrorCode::OlderRelease,
         format!(

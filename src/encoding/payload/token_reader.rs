@@ -30,10 +30,19 @@ impl<'a> TokenReader<'a> {
 
     /// Consumes the next token, and passes it to `visit`.
     pub(crate) fn next_with<T>(&mut self, visit: impl FnOnce(Token<'_>) -> T) -> io::Result<T> {
+        self.next_raw(|token, _bytes| visit(token))
+    }
+
+    /// Like [`next_with`](Self::next_with), but also passes the token's encoding.
+    pub(crate) fn next_raw<T>(
+        &mut self,
+        visit: impl FnOnce(Token<'_>, &[u8]) -> T,
+    ) -> io::Result<T> {
         loop {
-            if let Some((token, rest)) = next_token(&self.buffer[self.consumed..]) {
+            let start = self.consumed;
+            if let Some((token, rest)) = next_token(&self.buffer[start..]) {
                 self.consumed = self.buffer.len() - rest.len();
-                return Ok(visit(token));
+                return Ok(visit(token, &self.buffer[start..self.consumed]));
             }
             if self.refill()? == 0 {
                 return Err(malformed());

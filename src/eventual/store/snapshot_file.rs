@@ -33,7 +33,7 @@ pub(crate) fn load(
     mut applier: Applier,
 ) -> io::Result<(AppliedState, FinalPrefix)> {
     let final_prefix = codec::decode(&file.meta.membership)?;
-    file.load(pacing, |input| applier.load(input))?;
+    file.load(pacing, |input| applier.load_snapshot(input, &|read| file.load(pacing, read)))?;
     Ok((
         AppliedState { applier, op_count: file.meta.last.map_or(0, |last| last.index) },
         final_prefix,

@@ -131,7 +131,7 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
         backup::reload(path, |input| {
             // Skip the IDs of the old cluster's removed members.
             let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
-            Applier::copy_machine(input, out)
+            self.state.applier().copy_machine(input, out)
         })
     }
 

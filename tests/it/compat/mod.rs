@@ -4,6 +4,7 @@ mod deployments;
 mod everyday_edits;
 mod incompatible_data;
 mod released;
+mod rollback;
 mod schema_evolution;
 mod state_fields;
 mod upgrades;
