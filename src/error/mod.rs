@@ -423,7 +423,8 @@ pub enum StartError {
     /// corrupt the log.
     #[error(
         "{} is in use by another process, or by an earlier node in this one. Stop that process, or \
-         call `shutdown` on that node and drop its `Handle`s and `Table` clones",
+         call `shutdown` on that node and drop its `Handle`s and `Table` clones. If one of that \
+         node's calls never ends, restart this process",
         .0.display()
     )]
     Locked(PathBuf),

@@ -4,7 +4,7 @@
 //! before the call instead, and counts that time as part of the call. Unlike a real call, the sleep
 //! does not hold the state lock. A query holds a stand-in for that lock, which delays `apply`.
 
-use std::{cell::Cell, panic::resume_unwind, time::Duration};
+use std::{any::Any, cell::Cell, panic::resume_unwind, time::Duration};
 
 use super::trial_replay::is_trial_replay;
 use crate::runtime::{Instant, Runtime};
@@ -19,7 +19,7 @@ thread_local! {
     static APPLY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
     static QUERY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
     static COPY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
-    static STUCK_CALL_COST: Cell<Option<CostHook>> = const { Cell::new(None) };
+    static STUCK_CALL: Cell<Option<StuckCall>> = const { Cell::new(None) };
 }
 
 /// Installs a hook that maps a node ID to the duration of one `apply` call, for the strong-mode
@@ -60,15 +60,37 @@ pub(crate) fn copy_cost(node_id: u64) -> Duration {
 /// It then fails as if it had panicked. Outside a trial, it fails that way at once.
 pub fn get_stuck(cost: CostHook) -> ! {
     if is_trial_replay() {
-        STUCK_CALL_COST.set(Some(cost));
+        STUCK_CALL.set(Some(StuckCall { cost, state: None }));
     }
     // Unlike `panic!`, this prints nothing.
     resume_unwind(Box::new("an injected endless loop"))
 }
 
-/// Returns the cost that was last passed to [`get_stuck`] on this thread.
-pub(crate) fn take_stuck_call_cost() -> Option<CostHook> {
-    STUCK_CALL_COST.take()
+/// A call to [`get_stuck`].
+pub(crate) struct StuckCall {
+    cost: CostHook,
+    /// The copy of the state that a real stuck thread would hold.
+    state: Option<Box<dyn Any + Send>>,
+}
+
+impl StuckCall {
+    /// Sleeps until the call ends.
+    pub(crate) async fn simulate<R: Runtime>(self, node_id: u64) {
+        simulate_call::<R>(self.cost, node_id).await;
+        drop(self.state);
+    }
+}
+
+/// If this thread has called [`get_stuck`], keeps `state` for as long as that call appears to run.
+pub(crate) fn hold_if_stuck(state: impl Any + Send) {
+    if let Some(call) = STUCK_CALL.take() {
+        STUCK_CALL.set(Some(StuckCall { state: Some(Box::new(state)), ..call }));
+    }
+}
+
+/// Returns this thread's last call to [`get_stuck`].
+pub(crate) fn take_stuck_call() -> Option<StuckCall> {
+    STUCK_CALL.take()
 }
 
 /// Sleeps for one call on `node_id`, and returns how long that took.

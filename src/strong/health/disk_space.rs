@@ -1,4 +1,4 @@
-//! Polls the free disk space, and whether the data directory still exists.
+//! Polls the free disk space, the growth of the table file, and whether the data directory still exists.
 
 use super::HealthMonitor;
 use crate::{
@@ -21,10 +21,11 @@ impl<R: Runtime> HealthMonitor<R> {
                         other_state_bytes: checkpointer.state_bytes(),
                         reusable_bytes,
                     });
-                (DiskSample::from_disk(&*disk), tables)
+                (DiskSample::from_disk(&*disk), tables, checkpointer.has_doubled_under_reader())
             });
-            let (sample, tables) = polled.await.unwrap_or_default();
+            let (sample, tables, has_old_reader) = polled.await.unwrap_or_default();
 
+            self.warn_of_old_table_reader(has_old_reader);
             self.ctx.warnings.set_data_dir_deleted(node, sample.is_deleted);
             self.ctx.warnings.set_free_inodes(node, sample.free_inodes);
             match sample.free_bytes {
@@ -47,6 +48,21 @@ impl<R: Runtime> HealthMonitor<R> {
             self.record_room(room);
             R::sleep(space::poll_interval(room)).await;
         }
+    }
+
+    fn warn_of_old_table_reader(&self, has_old_reader: bool) {
+        if !has_old_reader {
+            return self.ctx.warnings.clear(WarningKind::OldTableReader);
+        }
+        let text = format!(
+            "the table file of node {} has doubled in size, and cannot reuse space while something \
+             holds an old version of its rows",
+            self.ctx.identity.node
+        );
+        let advice = "look for a slow query, a backup in progress, or a clone or iterator of a \
+            `Table` that the application keeps. Let it finish or drop it, or restart the process \
+            before the disk is full. See docs/tables.md#reads-and-scans";
+        self.ctx.warnings.raise_with_advice(WarningKind::OldTableReader, text, Some(advice.into()));
     }
 
     fn record_room(&self, room: Option<u64>) {

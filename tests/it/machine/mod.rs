@@ -6,6 +6,7 @@ mod encodings;
 mod json_null;
 mod skip;
 mod state_types;
+mod table_file;
 mod table_keys;
 mod table_rows;
 mod tables;
