@@ -1,14 +1,15 @@
-//! Tests the warning about a key whose `Ord` differs from its serialized order.
+//! Tests the warning about a key whose `Ord` differs from its serialized order, and the
+//! refusal to open a table whose key type has changed.
 //!
 //! The warning is logged once per type, so each case has its own key type.
 
-use std::{cmp::Reverse, collections::BTreeMap, fs};
+use std::{cmp::Reverse, collections::BTreeMap, fs, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Table};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::support::{Hosts, logging};
+use crate::support::{Hosts, logging, real_time::single_node};
 
 macro_rules! version {
     ($name:ident $map:ident) => {
@@ -92,4 +93,50 @@ fn misordered_map_is_migrated_to_disk_with_a_warning() {
         runtime.unwrap().block_on(migration);
     });
     assert_eq!(warnings, 1);
+}
+
+macro_rules! visits {
+    ($name:ident $address:ident) => {
+        mod $name {
+            use super::*;
+
+            #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+            pub(super) struct Visitor {
+                address: $address,
+            }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Visits {
+                pub(super) counts: Table<Visitor, u64>,
+            }
+
+            #[sixbells::state_machine]
+            impl Visits {
+                pub fn visit(&mut self, address: $address) {
+                    *self.counts.entry(Visitor { address }).or_default() += 1;
+                }
+            }
+        }
+    };
+}
+
+visits!(text String);
+visits!(typed IpAddr);
+
+/// Both types are strings in the schema, but only one is in a stored key.
+#[tokio::test]
+async fn changed_field_of_a_key_is_refused_and_can_be_rolled_back() {
+    let dir = TempDir::new().unwrap();
+    let node = single_node::<text::Visits>(&dir).start().await.unwrap();
+    text::VisitsHandle::from(node.handle()).visit("10.0.0.1".to_owned()).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let error = single_node::<typed::Visits>(&dir).start().await.unwrap_err().to_string();
+    assert!(error.contains("key type of a table cannot change"), "{error}");
+    assert!(error.contains("counts`"), "{error}");
+
+    let node = single_node::<text::Visits>(&dir).start().await.unwrap();
+    assert_eq!(node.read_with(|visits| visits.counts.values().sum::<u64>()).await, Ok(1));
+    node.shutdown().await;
 }
