@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 
 use crate::{
     error::StartError,
-    runtime::{BoxFuture, stealable, watchdog::BlockingWatchdog},
+    runtime::{BoxFuture, shard_span::ShardSpan, stealable, watchdog::BlockingWatchdog},
 };
 
 /// The maximum number of threads blocked on slow user code or disk I/O.
@@ -21,14 +21,16 @@ const BLOCKING_THREADS_MAX: usize = 4_096;
 pub(crate) struct NodeRuntime(Option<tokio::runtime::Runtime>, Arc<BlockingWatchdog>);
 
 impl NodeRuntime {
-    fn new(workers: usize) -> Result<Self, StartError> {
+    fn new(workers: usize, shard: ShardSpan) -> Result<Self, StartError> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let watchdog = Arc::new(BlockingWatchdog::default());
         let thread_watchdog = watchdog.clone();
         builder.worker_threads(workers + 1).max_blocking_threads(BLOCKING_THREADS_MAX);
-        builder
-            .thread_name("sixbells")
-            .on_thread_start(move || thread_watchdog.install_on_thread());
+        builder.thread_name("sixbells").on_thread_stop(ShardSpan::exit_thread);
+        builder.on_thread_start(move || {
+            thread_watchdog.install_on_thread();
+            shard.enter_thread();
+        });
         let built = builder.enable_all().build();
         let runtime = built.map_err(|e| StartError::io("start threads", e))?;
         drop(runtime.spawn(watchdog.clone().watchdog_loop()));
@@ -40,9 +42,10 @@ impl NodeRuntime {
     /// Dropping it cancels startup, or drops the result if startup has just finished.
     pub(crate) async fn launch<T: Send + 'static, W: Future<Output = Result<T, StartError>>>(
         workers: usize,
+        shard: ShardSpan,
         start: impl FnOnce() -> W + Send + 'static,
     ) -> Result<(T, Self), StartError> {
-        let runtime = Self::new(workers)?;
+        let runtime = Self::new(workers, shard.clone())?;
 
         // Startup runs on its own thread, which inherits the caller's tracing subscriber and span.
         let dispatch = tracing::dispatcher::get_default(Clone::clone);
@@ -64,7 +67,7 @@ impl NodeRuntime {
             }
         };
 
-        let thread = thread::Builder::new().name("sixbells-start".into()).spawn(work);
+        let thread = thread::Builder::new().name("sixbells-start".into()).spawn(shard.wrap(work));
         thread.map_err(|e| StartError::io("start threads", e))?;
         started.await.map_err(|_closed| {
             StartError::io("start the node", io::Error::other("the startup thread panicked"))

@@ -198,7 +198,7 @@ impl<C: NodeControl + ?Sized + 'static, H> RunningNode<C, H> {
         let control = self.control.clone();
         let result = self.control.spawner().run(async move { control.execute_admin(op).await });
         let result = result.await.unwrap_or_else(|_closed| Err(Error::shut_down()));
-        description.inspect(|description| audit::log_local_op(description, &result));
+        description.inspect(|description| self.audit(description, &result));
         result.map_err(|error| self.control.annotate_if_stopped(error))
     }
 
@@ -218,8 +218,13 @@ impl<C: NodeControl + ?Sized + 'static, H> RunningNode<C, H> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let result = self.control.backup(path.to_owned(), progress).await;
-        audit::log_local_op(&format!("write a backup to {path:?}"), &result);
+        self.audit(&format!("write a backup to {path:?}"), &result);
         result.map_err(|error| self.control.annotate_if_stopped(error))
+    }
+
+    fn audit<T>(&self, description: &str, result: &Result<T, Error>) {
+        let span = self.control.spawner().shard.within_current();
+        span.in_scope(|| audit::log_local_op(description, result));
     }
 }
 

@@ -9,6 +9,8 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc};
 
 use futures_util::future::LocalBoxFuture;
 
+use tracing::Instrument;
+
 use super::{
     eventual::RunningEventual, join::join_or_shut_down, settings_warning::warn_if_panics_abort,
     strong::RunningStrong,
@@ -26,7 +28,9 @@ use crate::{
         admin::{self, AdminListener, AllowedHosts},
         executor::NodeRuntime,
     },
-    runtime::{BoxFuture, Runtime, TokioRuntime, low_priority, platform::host_name},
+    runtime::{
+        BoxFuture, Runtime, TokioRuntime, low_priority, platform::host_name, shard_span::ShardSpan,
+    },
     state_checks::replay_check::{RebuildCheck, ReplayOptions},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
@@ -121,12 +125,18 @@ impl NodeSetup {
     /// Starts a strong-mode node on its own threads, with the real disk and TCP.
     pub(crate) fn spawn_strong(self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         metric::on_node_start();
-        self.warn_if_catch_panics_is_unset();
-        if self.replica.is_some() {
+        let span = self.shard_span(&machine).within_current();
+        span.in_scope(|| self.warn_if_catch_panics_is_unset());
+        let start = if self.replica.is_some() {
             self.spawn_replica(machine)
         } else {
             self.spawn_strong_once(machine)
-        }
+        };
+        if machine.shard.is_some() { Box::pin(start.instrument(span)) } else { start }
+    }
+
+    fn shard_span(&self, machine: &MachineVtable) -> ShardSpan {
+        machine.shard.map(|_| ShardSpan::new(&self.cluster)).unwrap_or_default()
     }
 
     /// Starts the node under its current ID. If the data is corrupt, repairs it and retries once.
@@ -145,7 +155,8 @@ impl NodeSetup {
             let admin = self.bind_admin()?;
             self.use_staged_backup();
 
-            let started = NodeRuntime::launch(self.config.threads, async move || {
+            let shard = self.shard_span(&machine);
+            let started = NodeRuntime::launch(self.config.threads, shard, async move || {
                 let start = async |setup: Self| {
                     let engine = setup.strong_engine();
                     let environment = setup.open_environment(engine, engine.to_string()).await?;
@@ -305,13 +316,14 @@ impl NodeSetup {
             self.check_self_in_peers()?;
             let admin = self.bind_admin()?;
             self.use_staged_backup();
-            let started = NodeRuntime::launch(self.config.threads, async move || {
-                let engine = self.eventual_engine();
-                self.log_engine = Some(engine);
-                let environment =
-                    self.open_environment(engine, eventual_engine_name(engine)).await?;
-                self.start_eventual::<TokioRuntime>(machine, environment).await
-            });
+            let started =
+                NodeRuntime::launch(self.config.threads, ShardSpan::default(), async move || {
+                    let engine = self.eventual_engine();
+                    self.log_engine = Some(engine);
+                    let environment =
+                        self.open_environment(engine, eventual_engine_name(engine)).await?;
+                    self.start_eventual::<TokioRuntime>(machine, environment).await
+                });
             let (running, threads) = started.await?;
             let node = Arc::downgrade(&running.control);
             running

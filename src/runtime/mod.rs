@@ -15,6 +15,7 @@ pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod panics;
 pub(crate) mod platform;
+pub(crate) mod shard_span;
 pub(crate) mod spawner;
 pub(crate) mod stealable;
 pub(crate) mod supervisor;
@@ -152,8 +153,8 @@ async fn run_low_priority(work: BlockingWork) -> io::Result<Box<dyn Any + Send>>
     // Use a new thread, because niceness cannot be undone. Its allocator arena is then reused by
     // the next job, so memory from a dropped state does not stay tied to an unrelated thread.
     let spawn_and_join = move || {
-        let thread =
-            thread::Builder::new().name("sixbells-aside".into()).spawn(low_priority_work)?;
+        let work = shard_span::ShardSpan::of_thread().wrap(low_priority_work);
+        let thread = thread::Builder::new().name("sixbells-aside".into()).spawn(work)?;
         io::Result::Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     };
     downcast_result(run_blocking(erase_work(spawn_and_join)).await?)

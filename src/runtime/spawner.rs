@@ -10,13 +10,16 @@ use tokio::{
     runtime::Handle,
     sync::{mpsc, oneshot},
 };
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
-use super::{Runtime, Task, spawn, sync::Mutex};
+use super::{Runtime, Task, shard_span::ShardSpan, spawn, sync::Mutex};
 
 /// Spawns tasks on a node's runtime, for callers on any runtime.
 #[derive(Debug)]
-pub(crate) struct NodeSpawner(mpsc::UnboundedSender<Task>);
+pub(crate) struct NodeSpawner {
+    tasks: mpsc::UnboundedSender<Task>,
+    pub(crate) shard: ShardSpan,
+}
 
 impl NodeSpawner {
     /// Call this on the node's runtime.
@@ -27,12 +30,12 @@ impl NodeSpawner {
                 spawn::<R>(task);
             }
         });
-        Self(sender)
+        Self { tasks: sender, shard: ShardSpan::of_thread() }
     }
 
     /// Spawns a detached task, or drops it if the node's runtime has ended.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        drop(self.0.send(Box::pin(task)));
+        drop(self.tasks.send(Box::pin(task)));
     }
 
     /// Runs `work` in the caller's span, and cancels it if the receiver is dropped. The receiver
@@ -42,7 +45,10 @@ impl NodeSpawner {
         work: impl Future<Output = T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
         let (mut sender, receiver) = oneshot::channel();
-        let work = Box::pin(work.in_current_span());
+        // The caller's span would hide that of the node's threads.
+        let span =
+            if Span::current().is_none() { Span::none() } else { self.shard.within_current() };
+        let work = Box::pin(work.instrument(span));
         self.spawn(async move {
             let result = match select(pin!(sender.closed()), work).await {
                 Either::Left(_) => return,

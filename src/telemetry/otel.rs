@@ -15,7 +15,7 @@ use opentelemetry::{
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::types::ids::RequestId;
+use crate::{runtime::shard_span::ShardSpan, types::ids::RequestId};
 
 /// Frame header flag: the request belongs to a trace.
 const TRACED: u8 = 1;
@@ -66,7 +66,11 @@ pub(crate) fn on_frame_received(request: RequestId, flags: u8) {
 
 /// Returns the trace ID of the current span as a request ID, and registers it as traced.
 pub(crate) fn current_trace_id() -> Option<RequestId> {
-    let context = Span::current().context();
+    let current = Span::current();
+    if ShardSpan::is_thread_span(&current) {
+        return None;
+    }
+    let context = current.context();
     let span = context.span();
     let span_context = span.span_context();
     // Check only the trace ID, because an unsampled context may have no span ID.

@@ -35,7 +35,8 @@ use crate::{
     error::StartError,
     node::executor::NodeRuntime,
     runtime::{
-        AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, spawn_joinable, yield_thread,
+        AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, shard_span::ShardSpan,
+        spawn_joinable, yield_thread,
     },
     status::{health::Health, trace::Trace},
     telemetry::trace_context,
@@ -137,7 +138,7 @@ pub(crate) async fn serve(
     node: Weak<dyn AdminSource>,
 ) -> Result<AdminServer, StartError> {
     // One worker thread is enough for probes and scrapes.
-    let (accept_task, threads) = NodeRuntime::launch(1, async move || {
+    let (accept_task, threads) = NodeRuntime::launch(1, ShardSpan::default(), async move || {
         let listener = TcpListener::from_std(listener);
         let listener = listener.map_err(|error| StartError::io("serve HTTP", error))?;
         Ok(spawn_joinable::<TokioRuntime, _>(accept_loop(listener, Arc::new(hosts), node)))

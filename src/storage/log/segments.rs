@@ -44,6 +44,7 @@ use crate::{
     error::is_disk_full,
     runtime::{
         Stopwatch,
+        shard_span::ShardSpan,
         sync::Mutex,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
@@ -149,7 +150,7 @@ impl SegmentAllocator {
             AllocatorMode::Thread => AllocatorDriver::Thread(Some(
                 thread::Builder::new()
                     .name("sixbells-files".into())
-                    .spawn(move || worker.run(&job_rx))?,
+                    .spawn(ShardSpan::of_thread().wrap(move || worker.run(&job_rx)))?,
             )),
         };
         Ok(Self { jobs: Some(jobs), allocated, driver })

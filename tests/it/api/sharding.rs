@@ -1,6 +1,6 @@
 //! Tests sharding (`Groups`) and batched writes (`write_many`).
 
-use std::{path::Path, time::Duration};
+use std::{env, io, path::Path, process, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -8,8 +8,11 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
     transport::Kind,
 };
+use tracing::Instrument;
 
-use crate::support::{Cluster, Command, EventualCluster, Hosts, Ledger, addr};
+use crate::support::{
+    Cluster, Command, EventualCluster, Hosts, Ledger, addr, real_time::single_node, with_retries,
+};
 
 /// Maps each key to a string that commands append to.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -254,5 +257,29 @@ async fn shard_rejects_backup_that_does_not_cover_its_keys() {
             (!fits).then_some(true),
             "{index} of {count}: {refusal:?}"
         );
+    }
+}
+
+/// The node's threads use the global subscriber, so the node runs in a process of its own.
+#[tokio::test]
+async fn log_lines_name_the_shard() {
+    const CHILD_DIR: &str = "SHARD_LOG_TEST_DIR";
+    if let Some(dir) = env::var_os(CHILD_DIR) {
+        tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
+        let builder = single_node::<Notes>(dir).cluster("notes").group(3, 8);
+        let node = builder.start().await.unwrap();
+        with_retries(async || node.handle().write((None, String::new())).await).await;
+        node.snapshot().instrument(tracing::info_span!("caller")).await.unwrap();
+        return node.shutdown().await;
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut child = process::Command::new(env::current_exe().unwrap());
+    child.arg("log_lines_name_the_shard").env(CHILD_DIR, dir.path());
+    let output = child.output().unwrap();
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && log.contains("snapshot taken"), "{log}");
+    for line in log.lines().filter(|line| line.contains(" INFO ") || line.contains(" WARN ")) {
+        assert!(line.contains("shard{name=notes-3-of-8}"), "{line}");
     }
 }
