@@ -317,3 +317,10 @@ fn messages_are_applied_once_and_in_order() {
     assert_eq!([2, 1, 1, 2].map(|number| bank.receive(message(number))), [false, true, true, true]);
     assert_eq!(bank.books(), (10, 0));
 }
+
+/// Fails if the key's type changes in a way that would send accounts to other shards.
+#[test]
+fn keys_stay_on_their_shards() {
+    let shards = [1, 2, 3, 1_000, 5_000_000_000].map(|key| Bank::group_of(&key, 1_024).unwrap());
+    assert_eq!(shards, [1017, 440, 76, 75, 297]);
+}

@@ -48,8 +48,9 @@ use crate::{
 pub trait Grouped: StateMachine {
     /// The shard key, such as an account number or a name.
     ///
-    /// **A key's serialized form must never change**, because its hash selects the shard. Widening
-    /// an integer is safe; renaming a struct field is not.
+    /// **A key's serialized form must never change**, because its hash selects the shard. Even
+    /// changes that are safe for stored data move keys to other shards, such as widening `u64` to
+    /// `u128` or reordering a struct's fields. Pin [`group_of`](Self::group_of) in a test.
     type Key: Serialize;
 
     /// Returns the shard key of a command, or `None` if any shard may apply it and the caller must
