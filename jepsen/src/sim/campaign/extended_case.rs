@@ -17,6 +17,7 @@ use crate::{
         bug::BugSpec,
         client::Clients,
         cluster::Cluster,
+        invariants::table_file,
         nemesis,
         plan::{
             Plan, SlowMember,
@@ -387,6 +388,7 @@ impl ExtraSteps<Workbench> for ExtendedCase {
                 paused_timers::wait_for_expiry(cluster, clients).await?;
                 *replicas = wait_for_replicas(cluster).await?;
             }
+            table_file::check_size(cluster)?;
             self.roll_out_wrong_path(cluster, &self.base.workload.suite(), clients, replicas).await
         })
     }

@@ -11,6 +11,7 @@ mod eventual_storage;
 pub(crate) mod liveness;
 pub mod oracle;
 pub(crate) mod split_brain_fence;
+pub(crate) mod table_file;
 
 #[doc(hidden)]
 pub use super::world::observation;

@@ -251,6 +251,11 @@ impl SimDisk {
         self.lock().fs.used_bytes()
     }
 
+    /// Returns the space that the table file takes, if there is one.
+    pub(crate) fn tables_bytes(&self) -> Option<u64> {
+        Some(self.lock().fs.file(TABLES_FILE).ok()?.1.allocated.total_bytes())
+    }
+
     /// Removes the limit that [`fill`](Self::fill) has set.
     pub fn free(&self) {
         self.lock().fs.free_bytes = None;
