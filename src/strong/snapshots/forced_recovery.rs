@@ -10,6 +10,8 @@
 //!   connection. It is also rejected if the node at that member's address belongs to another
 //!   cluster, or to this one and has applied entries that the survivor lacks. If a majority later
 //!   turns out to be alive, split-brain detection takes over.
+//! - Recovery is rejected if another survivor responds that has already been recovered. Survivors
+//!   often share their settings, and their logs often end at the same entry.
 //! - An interrupted recovery counts as finished only if the snapshot marks the other members as
 //!   removed. Otherwise the survivor stays in its cluster.
 //! - Recovery is idempotent: afterwards, the lost nodes are not members and there is nothing to do.
@@ -21,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 
 use super::index_bump::first_log_id_after_restore;
@@ -41,8 +43,8 @@ use crate::{
         },
         shared::{INDEX_BUMP, clock::wall_clock_ms},
         split_brain::{
-            identify::probe_lost_member,
-            rules::{RecoveryObstacle, recovery_obstacle},
+            identify::{probe_lost_member, probe_member},
+            rules::{RecoveryObstacle, has_forked, recovery_obstacle},
         },
     },
     transport::Transport,
@@ -76,7 +78,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     lost: &BTreeSet<NodeId>,
     reassigned: &BTreeSet<NodeId>,
 ) -> Result<Option<SnapshotFile>, StartError> {
-    let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
+    let Survivor { identity, cluster_meta, state, snapshots, log, .. } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
 
     // Replay the log on a deep copy, because the node runs on `state` if the recovery is skipped,
@@ -118,22 +120,12 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 
     // The old cluster's log ends at `ended`, as far as this node knows.
     let ended = replayed.applied().unwrap_or_default();
-    let probes = lost_members.into_iter().map(async |(node, member)| {
-        // Also try the address in the configured `peers`, which may be newer.
-        let configured =
-            cluster_meta.peers.get(node).filter(|configured| **configured != member.addr);
-        for addr in [Some(&member.addr), configured].into_iter().flatten() {
-            let probe = probe_lost_member::<R>(transport, *node, addr).await;
-            let is_reassigned = reassigned.contains(node);
-            if let Some(obstacle) =
-                recovery_obstacle(cluster_meta.cluster_id(), ended, member, &probe, is_reassigned)
-            {
-                return Some(describe_obstacle(obstacle, *node, addr));
-            }
-        }
-        None
-    });
-    if let Some(obstacle) = join_all(probes).await.into_iter().flatten().next() {
+    let (recovered_member, obstacle) = join(
+        find_recovered_member(&survivor, &members, lost),
+        find_obstacle(&survivor, &lost_members, reassigned, ended),
+    )
+    .await;
+    if let Some(obstacle) = recovered_member.or(obstacle) {
         return Err(StartError::Config(format!("recover: {obstacle}")));
     }
 
@@ -169,6 +161,66 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     tracing::warn!(%ended, ?lost, "forced recovery complete. This node is the only member of a \
          new cluster. Add other nodes with empty data directories");
     Ok(Some(file))
+}
+
+/// Explains why a member that is not `lost` rules out the recovery, if one has been recovered.
+async fn find_recovered_member<R: Runtime>(
+    survivor: &Survivor<'_, R>,
+    members: &BTreeMap<NodeId, Member>,
+    lost: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let Survivor { identity, cluster_meta, transport, .. } = *survivor;
+    let others = members.iter().filter(|(node, _)| **node != identity.node && !lost.contains(node));
+    let probes = others.map(async |(node, member)| {
+        for addr in known_addresses(cluster_meta, *node, member) {
+            let probe = probe_member::<R>(transport, *node, addr).await;
+            if probe.is_ok_and(|info| has_forked(cluster_meta.cluster_id(), member, &info)) {
+                return Some(format!(
+                    "node {node} at {addr} has already been recovered, and a second recovery would \
+                     cause a split brain. Move this node's data directory aside, and join node \
+                     {node} with an empty data directory: as a replica, or else under a new ID. To \
+                     discard the writes of that cluster and recover from this node instead, stop \
+                     that cluster permanently first"
+                ));
+            }
+        }
+        None
+    });
+    join_all(probes).await.into_iter().flatten().next()
+}
+
+/// Explains why one of `lost_members` cannot be treated as lost by a survivor whose log ends at
+/// `ended`, if that is the case.
+async fn find_obstacle<R: Runtime>(
+    survivor: &Survivor<'_, R>,
+    lost_members: &[(&NodeId, &Member)],
+    reassigned: &BTreeSet<NodeId>,
+    ended: LogId,
+) -> Option<String> {
+    let Survivor { cluster_meta, transport, .. } = *survivor;
+    let probes = lost_members.iter().map(async |&(node, member)| {
+        for addr in known_addresses(cluster_meta, *node, member) {
+            let probe = probe_lost_member::<R>(transport, *node, addr).await;
+            let is_reassigned = reassigned.contains(node);
+            if let Some(obstacle) =
+                recovery_obstacle(cluster_meta.cluster_id(), ended, member, &probe, is_reassigned)
+            {
+                return Some(describe_obstacle(obstacle, *node, addr));
+            }
+        }
+        None
+    });
+    join_all(probes).await.into_iter().flatten().next()
+}
+
+/// Returns the recorded address of a member, and the one in `peers`, which may be newer.
+fn known_addresses<'a>(
+    cluster_meta: &'a ClusterMeta,
+    node: NodeId,
+    member: &'a Member,
+) -> Vec<&'a String> {
+    let configured = cluster_meta.peers.get(&node).filter(|addr| **addr != member.addr);
+    [&member.addr].into_iter().chain(configured).collect()
 }
 
 /// Assigns the recovered cluster its new ID once its first snapshot is durable. Until then, the

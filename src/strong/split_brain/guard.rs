@@ -10,7 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{
     fence::{CONTACT_TTL_US, ForeignContact, SplitBrainFence},
-    rules::AccidentalBootstrap,
+    rules::{AccidentalBootstrap, has_forked},
 };
 use crate::{
     config::replicas::position_of,
@@ -261,19 +261,13 @@ impl<R: Runtime> SplitBrainGuard<R> {
             ));
         }
 
-        let is_member = self
-            .ctx
-            .membership()
-            .get_node(&node)
-            .is_some_and(|member| member.disk == probe.disk_id);
+        let member = self.ctx.membership().get_node(&node).cloned();
+        let is_member = member.as_ref().is_some_and(|member| member.disk == probe.disk_id);
         if is_member && probe.cluster_id == cluster_id {
             self.fence.record_member_seen(node);
         }
 
-        // A member that was force-recovered and now reports another cluster ID belongs to a fork.
-        // Its `recovered_from` need not name this cluster, because it may have been recovered
-        // several times.
-        if is_member && probe.cluster_id != cluster_id && probe.recovered_from.is_some() {
+        if member.is_some_and(|member| has_forked(cluster_id, &member, probe)) {
             self.fence.forked_members().insert(node)
         } else {
             self.fence.forked_members().remove(&node)

@@ -54,17 +54,28 @@ pub(crate) async fn probe_lost_member<R: Runtime>(
     node_id: u64,
     addr: &str,
 ) -> LostMemberProbe {
+    match probe_member::<R>(transport, node_id, addr).await {
+        Ok(info) => responded(&info),
+        Err(code) => LostMemberProbe::Failed(code),
+    }
+}
+
+/// Probes the member `node_id`, or whichever node has taken its address. Retries if the result is
+/// inconclusive.
+pub(crate) async fn probe_member<R: Runtime>(
+    transport: &dyn Transport,
+    node_id: u64,
+    addr: &str,
+) -> Result<NodeInfo, ErrorCode> {
     let mut code = ErrorCode::Unknown;
     for _ in 0..PROBE_ATTEMPTS {
         let next_attempt_at = R::Instant::now() + PROBE_TIMEOUT;
         code = match identify(transport, Some(node_id), addr, PROBE_TIMEOUT).await {
-            Ok(info) => return responded(&info),
+            Ok(info) => return Ok(info),
             // A restored cluster may use the same machines with other node IDs.
             Err(ErrorCode::OtherNode) => {
                 let info = identify(transport, None, addr, PROBE_TIMEOUT).await;
-                return info.map_or(LostMemberProbe::Failed(ErrorCode::OtherNode), |info| {
-                    responded(&info)
-                });
+                return info.map_err(|_code| ErrorCode::OtherNode);
             }
             Err(code) => code,
         };
@@ -76,7 +87,7 @@ pub(crate) async fn probe_lost_member<R: Runtime>(
         // Wait out the transport's reconnect backoff, during which calls fail without an attempt.
         R::sleep_until(next_attempt_at).await;
     }
-    LostMemberProbe::Failed(code)
+    Err(code)
 }
 
 fn responded(info: &NodeInfo) -> LostMemberProbe {

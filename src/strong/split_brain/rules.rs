@@ -10,6 +10,8 @@
 //!   operator states that another node now has its address. So does a member of another cluster
 //!   at that address, but not an empty node. So does the member's successor, if it has applied
 //!   entries that the survivor lacks.
+//! - A member that was not declared lost blocks a forced recovery only if it has been recovered
+//!   itself, and responds from its own disk.
 //! - The original is serving if a node at one of its members' addresses belongs to it and follows a
 //!   leader with a quorum. The fork polls those addresses and the members notify the fork, because
 //!   the network may work in only one direction.
@@ -28,6 +30,7 @@ use crate::{
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::strong::Member,
     storage::PreviousCluster,
+    transport::rpc::NodeInfo,
     types::{
         ids::{ClusterId, DiskId, LogId, NodeId},
         quorum::is_joint_majority,
@@ -128,6 +131,14 @@ impl AccidentalBootstrap {
         let is_unused = !self.is_in_use && !bug_injected(Bug::EmptyServes);
         self.is_single_node || (is_unused && !self.is_restored)
     }
+}
+
+/// Whether `info` shows that `member` has left cluster `cluster_id` by a forced recovery.
+///
+/// Its `recovered_from` need not name that cluster, because it may have been recovered several
+/// times.
+pub(crate) fn has_forked(cluster_id: ClusterId, member: &Member, info: &NodeInfo) -> bool {
+    info.disk_id == member.disk && info.cluster_id != cluster_id && info.recovered_from.is_some()
 }
 
 /// The result of probing a member that the operator has declared lost.
