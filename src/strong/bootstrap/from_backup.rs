@@ -70,7 +70,9 @@ impl<R: Runtime> Bootstrap<R> {
         });
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
-        let LoadedBackup { mut applier, last_log_id: backup_last, copy_verbatim, .. } = loaded;
+        let LoadedBackup {
+            mut applier, last_log_id: backup_last, copy_verbatim, fingerprint, ..
+        } = loaded;
         let warning = applier.restore_warning();
 
         // Only builds that support cluster time report their wall clock, so a sample from every
@@ -99,7 +101,7 @@ impl<R: Runtime> Bootstrap<R> {
         let state = ReplicatedState::<R>::from_backup(applier, last, membership);
 
         let snapshots = self.snapshots.storage().await.ok_or_else(Error::shut_down)?;
-        let copy_from = copy_verbatim.then(|| path.clone());
+        let copy_from = copy_verbatim.then(|| (path.clone(), fingerprint));
         progress.reset();
         let built = low_priority::<R, _>(move || {
             snapshots.build_unpublished(

@@ -4,6 +4,7 @@
 
 use std::{
     collections::BTreeSet,
+    hash::{DefaultHasher, Hasher},
     io,
     path::{Path, PathBuf},
     sync::{
@@ -54,6 +55,7 @@ pub(super) struct LoadedBackup {
     /// Whether the state machine's bytes can be copied from the backup without re-encoding. If so,
     /// the state machine was decoded only to validate it, and `applier` no longer holds it.
     pub(super) copy_verbatim: bool,
+    pub(super) fingerprint: Fingerprint,
     /// The size of the encoded state.
     state_bytes: u64,
 }
@@ -73,9 +75,7 @@ impl LoadedBackup {
         tracing::info!(path = %path.display(), backup = %opened.info, "restoring");
         let mut applier = Applier::new((machine.create)());
         let mut load = |opened: backup::VerifiedBackup, applier: &mut Applier| {
-            opened.load(|input| {
-                // Skip the IDs of the old cluster's removed members.
-                let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
+            read_state(opened, |input| {
                 let mut counted =
                     ProgressCounting { inner: input, progress: RestoreProgress::new(0) };
                 let loaded = applier.load(&mut counted);
@@ -96,7 +96,7 @@ impl LoadedBackup {
         // On a decoding error, reread the backup to find the field that caused it.
         let loaded =
             loaded.map_err(|e| applier.with_field_path(e, |read| backup::reload(path, read)));
-        loaded.map_err(|e| StartError::io(context(), e))?;
+        let fingerprint = loaded.map_err(|e| StartError::io(context(), e))?;
 
         let MachineVtable { encoding, app_version, .. } = machine;
         let copy_verbatim = applier.version().is_some_and(|version| version.encoding == encoding);
@@ -104,20 +104,70 @@ impl LoadedBackup {
             applier = applier.without_machine();
         } else if has_tables {
             // Re-encoding needs the table rows, so load the backup again with them.
-            load(backup::open(path)?, &mut applier).map_err(|e| StartError::io(context(), e))?;
+            let reloaded = load(backup::open(path)?, &mut applier);
+            fingerprint
+                .ensure_same(reloaded.map_err(|e| StartError::io(context(), e))?, path)
+                .map_err(|e| StartError::io("read the backup again", e))?;
         }
 
         let version = ClusterVersion { encoding, app_version };
         applier.adopt_version(version).map_err(|e| StartError::io(context(), e.into()))?;
-        Ok(Self { applier, last_log_id: last, copy_verbatim, state_bytes })
+        Ok(Self { applier, last_log_id: last, copy_verbatim, fingerprint, state_bytes })
+    }
+}
+
+/// A hash of the state in a backup. The file is read more than once, and can be replaced or
+/// overwritten in between. A restore must not combine the keys of one with the state of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint(u64);
+
+impl Fingerprint {
+    fn ensure_same(self, reread: Self, path: &Path) -> io::Result<()> {
+        if self == reread {
+            return Ok(());
+        }
+        let path = path.display();
+        Err(io::Error::other(format!(
+            "the backup {path} has changed since this node first read it"
+        )))
+    }
+}
+
+/// Passes the state in a backup to `decode`, and returns the fingerprint of the bytes that it read.
+fn read_state(
+    opened: backup::VerifiedBackup,
+    decode: impl FnOnce(&mut dyn io::Read) -> io::Result<()>,
+) -> io::Result<Fingerprint> {
+    let mut hasher = DefaultHasher::new();
+    opened.load(|input| {
+        // The buffer spares the hasher the decoder's many small reads.
+        let mut input = io::BufReader::new(HashingReader { inner: input, hasher: &mut hasher });
+        // Skip the IDs of the old cluster's removed members.
+        let _: BTreeSet<u64> = crate::encoding::codec::read(&mut input)?;
+        decode(&mut input)?;
+        io::copy(&mut input, &mut io::sink()).map(drop)
+    })?;
+    Ok(Fingerprint(hasher.finish()))
+}
+
+struct HashingReader<'a> {
+    inner: &'a mut dyn io::Read,
+    hasher: &'a mut DefaultHasher,
+}
+
+impl io::Read for HashingReader<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(bytes)?;
+        self.hasher.write(&bytes[..read]);
+        Ok(read)
     }
 }
 
 /// The initial state of a restored cluster. If `copy_from` is set, the state machine's bytes are
-/// copied from the backup at that path.
+/// copied from the backup at that path, which must still have that fingerprint.
 pub(super) struct RestoredState<R: Runtime> {
     pub(super) state: ReplicatedState<R>,
-    pub(super) copy_from: Option<PathBuf>,
+    pub(super) copy_from: Option<(PathBuf, Fingerprint)>,
 }
 
 impl<R: Runtime> SnapshotState for RestoredState<R> {
@@ -126,13 +176,11 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
     }
 
     fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        let Some(path) = &self.copy_from else { return self.state.save(out) };
+        let Some((path, fingerprint)) = &self.copy_from else { return self.state.save(out) };
         self.state.save_header(out)?;
-        backup::reload(path, |input| {
-            // Skip the IDs of the old cluster's removed members.
-            let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
-            self.state.applier().copy_machine(input, out)
-        })
+        let opened = backup::open(path).map_err(io::Error::other)?;
+        let applier = self.state.applier();
+        fingerprint.ensure_same(read_state(opened, |input| applier.copy_machine(input, out))?, path)
     }
 
     fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
