@@ -19,8 +19,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              restore the backup into a new cluster."
         }
         Cause::BootstrapStalled => {
-            "Check that every node runs on its own volume. If a volume is permanently lost, restart \
-             each node that reports this on an empty data directory."
+            "Check that every node runs on its own volume. If a volume is permanently lost: (1) \
+             stop all members; (2) give each node that reports this an empty data directory; (3) if \
+             the cluster was being restored, restore the backup again on one of them, or the \
+             cluster forms without data; (4) start all members."
         }
         Cause::BootstrapForbidden => {
             "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
