@@ -24,6 +24,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              the cluster was being restored, restore the backup again on one of them, or the \
              cluster forms without data; (4) start all members."
         }
+        Cause::RestoreFailed => {
+            "Fix the reported cause, such as a full disk or a missing backup file, and keep all data \
+             directories. The node retries by itself while all initial members are running."
+        }
         Cause::BootstrapForbidden => {
             "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
              a backup into new directories. For a first start, unset SIXBELLS_BOOTSTRAP until the \

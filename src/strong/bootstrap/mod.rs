@@ -180,6 +180,7 @@ impl<R: Runtime> Bootstrap<R> {
             }
             Step::StandBy | Step::Forbidden => {
                 self.ctx.warnings.clear(WarningKind::BootstrapBlocked);
+                self.ctx.warnings.clear(WarningKind::RestoreFailed);
                 // Release an abandoned attempt at once, because the others are waiting for that.
                 match progress.coordination.take() {
                     Some(_) => Ok(NextRound::Now),
@@ -276,9 +277,12 @@ impl<R: Runtime> Bootstrap<R> {
             }
             Err(error @ Error::Stopped(_)) => Err(error),
             Err(error) => {
-                let cause = error.message_without_outcome();
-                let reason = format!("cannot restore the backup. Cause: {cause}");
-                self.warn_bootstrap_blocked(self.ctx.identity.node, &reason);
+                let text = format!(
+                    "the cluster cannot form: node {} cannot restore the backup. Cause: {}",
+                    self.ctx.identity.node,
+                    error.message_without_outcome()
+                );
+                self.ctx.warnings.raise(WarningKind::RestoreFailed, text);
                 Ok(NextRound::Later)
             }
         }
@@ -330,6 +334,7 @@ impl<R: Runtime> Bootstrap<R> {
         warnings.clear(WarningKind::BootstrapForbidden);
         warnings.clear(WarningKind::BootstrapBlocked);
         warnings.clear(WarningKind::BootstrapStalled);
+        warnings.clear(WarningKind::RestoreFailed);
     }
 }
 
