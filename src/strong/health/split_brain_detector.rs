@@ -32,10 +32,7 @@ use crate::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},
     },
-    types::{
-        ids::{DiskId, NodeId},
-        text::format_list,
-    },
+    types::{ids::NodeId, text::format_list},
     why::warnings::WarningKind,
 };
 
@@ -151,8 +148,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
         }
 
         // This cluster may also be the original of other forks.
-        for (node, (disk, polled)) in self.poll_forks().await {
-            keep_warning |= self.handle_fork(node, disk, polled).await;
+        for (node, polled) in self.poll_forks().await {
+            keep_warning |= self.handle_fork(node, polled).await;
         }
 
         if self.fence.try_unfence_writes(self.ctx.uptime.now_us()) && !keep_warning {
@@ -160,9 +157,9 @@ impl<R: Runtime> SplitBrainDetector<R> {
         }
     }
 
-    /// Polls the forks of this cluster. Maps each recovered member to its disk ID and its response
-    /// or, if it is unreachable, the response of another voter in its fork.
-    async fn poll_forks(&self) -> BTreeMap<u64, (u64, ForeignNode)> {
+    /// Polls the forks of this cluster. Maps each recovered member to its response or, if it is
+    /// unreachable, the response of another voter in its fork.
+    async fn poll_forks(&self) -> BTreeMap<NodeId, ForeignNode> {
         let forked = self.fence.forked_members().clone();
         let members = self.ctx.membership();
         let members =
@@ -172,36 +169,30 @@ impl<R: Runtime> SplitBrainDetector<R> {
             polled.status.id == *node
                 && polled.report.cluster_id != self.ctx.cluster_meta.cluster_id()
         });
-        let mut forks: BTreeMap<_, _> =
-            polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
+        let mut forks: BTreeMap<NodeId, ForeignNode> = polled.collect();
 
         for (member, fork) in self.fence.recent_forks(self.ctx.uptime.now_us()) {
             if !forks.contains_key(&member) {
                 let mut voters = self.poll_foreign_nodes(&fork.voters).await.into_values();
-                forks.extend(
-                    voters
-                        .find(|polled| polled.report.cluster_id == fork.cluster_id)
-                        .map(|polled| (member, (fork.disk_id, polled))),
-                );
+                let voter = voters.find(|polled| polled.report.cluster_id == fork.cluster_id);
+                forks.extend(voter.map(|polled| (member, polled)));
             }
         }
 
-        for (member, (disk, ForeignNode { report, status, .. })) in &forks {
+        for (member, ForeignNode { report, status, .. }) in &forks {
             let voters = status.voters.clone();
             let last_seen_us = self.ctx.uptime.now_us();
-            self.fence.record_fork(
-                *member,
-                KnownFork { disk_id: *disk, cluster_id: report.cluster_id, voters, last_seen_us },
-            );
+            let fork = KnownFork { cluster_id: report.cluster_id, voters, last_seen_us };
+            self.fence.record_fork(*member, fork);
         }
         forks
     }
 
     /// Notifies a fork that this cluster is serving, and fences this node's writes unless
     /// `ForkedCluster::original_may_write` allows them. Returns whether the split brain is ongoing.
-    async fn handle_fork(&self, node: NodeId, disk_id: DiskId, fork_node: ForeignNode) -> bool {
+    async fn handle_fork(&self, node: NodeId, fork_node: ForeignNode) -> bool {
         let sent_us = self.ctx.uptime.now_us();
-        if self.notify_fork(node, disk_id, &fork_node).await {
+        if self.notify_fork(&fork_node).await {
             self.fence.record_fork_fenced(node, sent_us);
         }
 
@@ -238,12 +229,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Confirms that this cluster has a quorum, then notifies each voter of the fork. Returns
     /// whether the fork's leader fenced its writes.
-    async fn notify_fork(
-        &self,
-        member_id: NodeId,
-        disk_id: DiskId,
-        ForeignNode { addr, status, .. }: &ForeignNode,
-    ) -> bool {
+    async fn notify_fork(&self, ForeignNode { addr, status, .. }: &ForeignNode) -> bool {
         let timeout = self.ctx.config.append_timeout;
         // Injected bug `RivalUntold`: do not tell the fork (the rival) that this cluster serves.
         if bug_injected(Bug::RivalUntold) {
@@ -254,14 +240,12 @@ impl<R: Runtime> SplitBrainDetector<R> {
             return false;
         }
 
-        let notice = rpc::SplitBrain {
-            cluster: self.ctx.cluster_meta.cluster_id(),
-            member: member_id,
-            disk: disk_id,
-        };
+        let cluster = self.ctx.cluster_meta.cluster_id();
         let calls = status.voters.iter().map(async |(node, voter)| {
             let addr = if *node == status.id { addr } else { &voter.addr };
-            let fenced = self.call_foreign_node(Some(*node), addr, notice.clone()).await;
+            // The disk tells this voter from an unrelated node that has taken its ID and address.
+            let notice = rpc::SplitBrain { cluster, member: *node, disk: voter.disk };
+            let fenced = self.call_foreign_node(Some(*node), addr, notice).await;
             fenced == Some(true) && status.leader == Some(*node)
         });
         join_all(calls).await.contains(&true)

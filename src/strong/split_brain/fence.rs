@@ -29,7 +29,7 @@ use crate::{
     error::Error,
     runtime::sync::{Mutex, MutexGuard},
     status::strong::Member,
-    types::ids::{ClusterId, DiskId, NodeId},
+    types::ids::{ClusterId, NodeId},
 };
 
 /// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds. A node
@@ -68,8 +68,6 @@ const FORK_TTL_US: u64 = 3_600_000_000;
 /// they can keep serving after that member stops.
 #[derive(Clone, Debug)]
 pub(crate) struct KnownFork {
-    /// The disk ID of the recovered member.
-    pub(crate) disk_id: DiskId,
     pub(crate) cluster_id: ClusterId,
     pub(crate) voters: BTreeMap<NodeId, Member>,
     pub(crate) last_seen_us: u64,

@@ -174,7 +174,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     }
 
     /// Handles a notice that cluster `cluster_id` is still serving. `member` and `disk_id` identify
-    /// the recovered node as the sender knows it.
+    /// a node of the fork that the notice is meant for.
     ///
     /// If this node's cluster is a fork of the sender's, fences writes and returns `true`.
     pub(crate) fn handle_split_brain_notice(
@@ -185,19 +185,18 @@ impl<R: Runtime> SplitBrainGuard<R> {
     ) -> bool {
         let has_member =
             self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk_id);
-        let descends_from_sender = match self.ctx.cluster_meta.previous_cluster() {
-            Some(original) => original.cluster == cluster_id,
-            // The recovered node may have been replaced before this node had probed it.
-            None => self.is_restored_or_recovered() && self.ctx.was_removed(member) == Ok(true),
-        };
+        // An older build names the recovered node, which may have been replaced since.
+        let original = self.ctx.cluster_meta.previous_cluster();
+        let descends_from_sender = original.is_some_and(|original| original.cluster == cluster_id);
+
         let is_fork = (has_member || descends_from_sender)
             && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
             self.fence.record_original_serving(self.ctx.uptime.now_us());
-            self.fence_writes_and_warn(&format!(
-                "node {member} was force-recovered, but its original cluster reports that it is \
-                 still serving"
-            ));
+            self.fence_writes_and_warn(
+                "the local cluster was force-recovered, but its original cluster reports that it is \
+                 still serving",
+            );
         }
         is_fork
     }
