@@ -161,12 +161,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// unreachable, the response of another voter in its fork.
     async fn poll_forks(&self) -> BTreeMap<NodeId, ForeignNode> {
         let forked = self.fence.forked_members().clone();
-        let members = self.ctx.membership();
+        let membership = self.ctx.membership();
         let members =
-            forked.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
-        let polled = self.poll_foreign_nodes(&members.collect()).await.into_iter();
+            forked.iter().filter_map(|node| Some((*node, membership.get_node(node)?.clone())));
+        let members: BTreeMap<NodeId, Member> = members.collect();
+        let polled = self.poll_foreign_nodes(&members).await.into_iter();
+        // Once a fork has stopped, an unrelated node can take its member's ID and address.
         let polled = polled.filter(|(node, polled)| {
-            polled.status.id == *node
+            polled.report.disk_id == members[node].disk
                 && polled.report.cluster_id != self.ctx.cluster_meta.cluster_id()
         });
         let mut forks: BTreeMap<NodeId, ForeignNode> = polled.collect();
