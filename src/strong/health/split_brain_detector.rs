@@ -15,6 +15,7 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
+    storage::PreviousCluster,
     strong::{
         addresses::tracker::AddressTracker,
         context::{NodeContext, liveness::leader_timeout},
@@ -32,7 +33,10 @@ use crate::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},
     },
-    types::{ids::NodeId, text::format_list},
+    types::{
+        ids::{ClusterId, NodeId},
+        text::format_list,
+    },
     why::warnings::WarningKind,
 };
 
@@ -121,27 +125,24 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 }
             }
 
-            let responders = format_list(polled.values().map(|polled| polled.status.id));
+            let fork_id = self.ctx.cluster_meta.cluster_id();
+            let rival = describe_rival(&original, fork_id, &polled);
             let voters = self.ctx.membership().voter_ids().count();
             let reports = polled.into_iter().map(|(node, polled)| (node, polled.report)).collect();
-            match original.split_brain_action(self.ctx.cluster_meta.cluster_id(), &reports, voters)
-            {
+            match original.split_brain_action(fork_id, &reports, voters) {
                 SplitBrainAction::Continue => {}
                 SplitBrainAction::Stop => {
-                    return self.lifecycle.fail_stop(ErrorCode::OtherCluster.with_message(
-                        format!(
-                            "this node was force-recovered, but the original cluster is still \
-                         serving on nodes {responders}. Writes accepted here since the recovery \
-                         exist only in this data directory. Move the directory aside. Then start a \
-                         new node with an empty data directory and a new ID"
-                        ),
-                    ));
+                    let reason = format!(
+                        "this node was force-recovered, but {rival}. Writes accepted here since \
+                         the recovery exist only in this data directory. Move the directory aside. \
+                         Then start a new node with an empty data directory and a new ID"
+                    );
+                    return self.lifecycle.fail_stop(ErrorCode::OtherCluster.with_message(reason));
                 }
                 SplitBrainAction::FenceWrites => {
                     self.fence.record_original_serving(self.ctx.uptime.now_us());
                     return self.split_brain_guard.fence_writes_and_warn(&format!(
-                        "the local cluster was force-recovered, but the original cluster is still \
-                         serving on nodes {responders}"
+                        "the local cluster was force-recovered, but {rival}"
                     ));
                 }
             }
@@ -341,4 +342,22 @@ impl<R: Runtime> SplitBrainDetector<R> {
         let timeout = self.ctx.config.append_timeout;
         request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await.ok()?.ok()
     }
+}
+
+/// Names the `polled` nodes that serve the `original` of the fork `fork_id`, or else another fork.
+/// The fork's own members can run at the polled addresses too.
+fn describe_rival(
+    original: &PreviousCluster,
+    fork_id: ClusterId,
+    polled: &BTreeMap<NodeId, ForeignNode>,
+) -> String {
+    let members = polled.iter().filter(|(node, it)| original.is_served_by(**node, &it.report));
+    let members: Vec<NodeId> = members.map(|(_, it)| it.status.id).collect();
+    if !members.is_empty() {
+        return format!("the original cluster is still serving on nodes {}", format_list(members));
+    }
+
+    let siblings = polled.values().filter(|it| original.is_serving_sibling(fork_id, &it.report));
+    let siblings = format_list(siblings.map(|it| it.status.id));
+    format!("another recovered cluster is serving on nodes {siblings}")
 }

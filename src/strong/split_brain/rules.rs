@@ -68,23 +68,31 @@ impl PreviousCluster {
         reported: &BTreeMap<u64, ClusterReport>,
         voter_count: usize,
     ) -> SplitBrainAction {
-        // Keep the nodes that follow a leader. A member may have healed since, so its disk must
-        // match only in a cluster that predates cluster IDs.
-        let serving = reported.iter().filter(|(node, reported)| {
-            let disk = self.members.get(node).map(|member| member.disk);
-            reported.has_leader && (reported.cluster_id != 0 || disk == Some(reported.disk_id))
-        });
-        let serving: Vec<&ClusterReport> = serving.map(|(_, reported)| reported).collect();
-        let original_serves = serving.iter().any(|reported| reported.cluster_id == self.cluster);
-        // Another fork of the same original. Neither fork has priority.
-        let sibling_serves = serving.iter().any(|reported| {
-            reported.cluster_id != fork_id && reported.recovered_from == Some(self.cluster)
-        });
+        let original_serves = reported.iter().any(|(node, it)| self.is_served_by(*node, it));
+        let sibling_serves = reported.values().any(|it| self.is_serving_sibling(fork_id, it));
         match voter_count {
             ..=1 if original_serves => SplitBrainAction::Stop,
             _ if original_serves || sibling_serves => SplitBrainAction::FenceWrites,
             _ => SplitBrainAction::Continue,
         }
+    }
+
+    /// Whether the node at the address of the member `node` follows a leader of this cluster.
+    pub(crate) fn is_served_by(&self, node: NodeId, report: &ClusterReport) -> bool {
+        // A member may have healed since, so its disk must match only in a cluster that predates
+        // cluster IDs.
+        let disk = self.members.get(&node).map(|member| member.disk);
+        report.has_leader
+            && report.cluster_id == self.cluster
+            && (self.cluster != 0 || disk == Some(report.disk_id))
+    }
+
+    /// Whether a node follows the leader of a fork of this cluster other than `fork_id`. Neither
+    /// fork has priority.
+    pub(crate) fn is_serving_sibling(&self, fork_id: ClusterId, report: &ClusterReport) -> bool {
+        report.has_leader
+            && report.cluster_id != fork_id
+            && report.recovered_from == Some(self.cluster)
     }
 }
 
