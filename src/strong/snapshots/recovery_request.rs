@@ -66,7 +66,7 @@ impl ForceRecovery {
     /// Parses a value of [`RECOVER_ENV`] such as `2,3@5.160`: the lost node IDs, then the term and
     /// index of this node's last log entry. The request applies only while the log ends at that
     /// entry, so it is harmless to leave the variable set after the recovery.
-    fn parse(text: &str) -> Result<Self, StartError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, StartError> {
         let parsed = || {
             let (nodes, last_log_id) = text.trim().split_once('@')?;
             let (term, index) = last_log_id.split_once('.')?;

@@ -2,6 +2,7 @@
 //! and volume or with others.
 
 use std::{
+    fs,
     io::Write,
     path::{Path, PathBuf},
     time::Duration,
@@ -26,11 +27,11 @@ fn slow_deployment() -> Deployment {
     deployment
 }
 
-/// Writes a backup in which the counter is `value`.
+/// Writes a backup in which the counter is `value`, which is also the write's idempotency key.
 async fn backup_of(value: i64, dir: &TempDir) -> PathBuf {
     let path = dir.path().join(format!("{value}.backup"));
     let cluster = Cluster::start(1, Config::default()).await;
-    cluster.increment(1, 1, value).await.unwrap();
+    cluster.node(1).handle().write_once(value.to_string(), Command::Add(1, value)).await.unwrap();
     cluster.node(1).backup(&path).await.unwrap();
     path
 }
@@ -250,6 +251,111 @@ async fn why_names_the_remedy_if_the_restorer_loses_its_disk() {
     }
 
     assert_eq!(deployment.counter("n3").await, 7);
+}
+
+/// Whoever reads only the next step must not end up with an empty cluster.
+#[tokio::test(start_paused = true)]
+async fn next_step_of_a_stalled_restore_repeats_the_restore() {
+    let dir = TempDir::new().unwrap();
+    let backup = backup_of(7, &dir).await;
+    let mut deployment = slow_deployment();
+    deployment.start_restoring(1, "n1", &backup).await;
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.start(3, "n3", &PEERS).await;
+    deployment.wait_for_commitment("n3").await;
+    deployment.wipe("n1").await;
+    deployment.start(1, "n1", &PEERS).await;
+    deployment.wait_until_stalled("n1").await;
+    deployment.wait_for_warning("n3", "on an empty data directory").await;
+
+    let next = deployment.nodes["n1"].why().await.findings.remove(0).next;
+    assert!(next.contains("stop all members") && next.contains("restore the backup"), "{next}");
+
+    deployment.stop("n1").await;
+    deployment.wipe("n2").await;
+    deployment.wipe("n3").await;
+    deployment.start(1, "n1", &PEERS).await;
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.start_restoring(3, "n3", &backup).await;
+    assert_eq!(deployment.counter("n1").await, 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_names_a_failed_restore_alone_and_beside_another_finding() {
+    let dir = TempDir::new().unwrap();
+    let backup = backup_of(7, &dir).await;
+    let aside = dir.path().join("aside");
+    let mut deployment = Deployment::default();
+    deployment.start_restoring(1, "n1", &backup).await;
+    fs::rename(&backup, &aside).unwrap();
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.start(3, "n3", &PEERS).await;
+    deployment.wait_for_warning("n1", "cannot restore the backup").await;
+
+    let alone = deployment.nodes["n2"].why().await;
+    let causes = Vec::from_iter(alone.findings.iter().map(|it| it.cause.to_string()));
+    assert_eq!(causes, ["restore-failed"], "{alone}");
+    let error = deployment.nodes["n1"].handle().write(Command::Add(1, 1)).await.unwrap_err();
+    assert!(error.to_string().contains("cannot restore the backup"), "{error}");
+
+    deployment.stop("n3").await;
+    deployment.wait_for_warning("n1", "until node 3").await;
+    let why = deployment.nodes["n2"].why().await;
+    assert!(why.findings.len() > 1, "{why}");
+    assert_eq!(why.findings[0].cause, alone.findings[0].cause, "{why}");
+
+    fs::rename(&aside, &backup).unwrap();
+    deployment.start(3, "n3", &PEERS).await;
+    assert_eq!(deployment.counter("n1").await, 7);
+    assert!(!deployment.has_warning("n1", "cannot restore"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_that_is_replaced_during_the_wait_is_not_mixed_with_the_first() {
+    for is_in_place in [false, true] {
+        let dir = TempDir::new().unwrap();
+        let first = backup_of(1, &dir).await;
+        let second = backup_of(2, &dir).await;
+        let mut deployment = Deployment::default();
+        deployment.start_restoring(1, "n1", &first).await;
+
+        if is_in_place {
+            fs::write(&first, fs::read(second).unwrap()).unwrap();
+        } else {
+            fs::rename(second, &first).unwrap();
+        }
+        deployment.start(2, "n2", &PEERS).await;
+        deployment.start(3, "n3", &PEERS).await;
+
+        // The restored write is deduplicated, and the other backup's write is not.
+        assert_eq!(deployment.counter("n3").await, 2);
+        let handle = deployment.nodes["n3"].handle();
+        assert_eq!(handle.write_once("2", Command::Add(1, 2)).await, Ok(2));
+        assert_eq!(handle.write_once("1", Command::Add(1, 1)).await, Ok(3));
+    }
+}
+
+/// The learner has voted, but has no log. It keeps the other founders from forming a cluster.
+#[tokio::test(start_paused = true)]
+async fn learner_of_a_lost_cluster_says_why_no_new_one_forms() {
+    let mut deployment = slow_deployment();
+    deployment.start(4, "n4", &[(4, "n4")]).await;
+    deployment.increment("n4", 1, 1).await;
+    deployment.start(2, "n2", &[]).await;
+    let log = deployment.storage["n2"].log.clone();
+    let has_voted = || log.state().vote.is_some_and(|vote| vote.term > 0);
+    tokio::select! {
+        added = deployment.nodes["n4"].add(2, "n2") => panic!("added too early: {added:?}"),
+        () = eventually("node 2 votes", has_voted) => {}
+    }
+    deployment.network.isolate("n4", &["n2"]);
+    deployment.wipe("n4").await;
+    deployment.stop("n2").await;
+    assert_eq!(log.state().last, None);
+
+    deployment.start_all(&PEERS).await;
+
+    deployment.wait_until_stalled("n2").await;
 }
 
 #[tokio::test(start_paused = true)]

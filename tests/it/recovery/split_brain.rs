@@ -4,7 +4,7 @@
 //! A node is *fenced* if it rejects writes because it has detected the other cluster. Every write
 //! adds to one counter, so the sum that it returns shows which writes that cluster has applied.
 
-use std::{io::Write, time::Duration};
+use std::{io::Write, path::Path, time::Duration};
 
 use sixbells::{
     Error,
@@ -12,7 +12,9 @@ use sixbells::{
     storage::Disk,
 };
 
-use crate::support::{Command, Deployment, PEERS, eventually, sleep_secs, tar, with_retries};
+use crate::support::{
+    Command, Deployment, FIVE_PEERS, PEERS, eventually, sleep_secs, tar, with_retries,
+};
 
 /// The `peers` of a node that forms a cluster alone.
 const ALONE: [(u64, &str); 1] = [(1, "n1")];
@@ -161,6 +163,93 @@ async fn former_members_at_new_addresses_fence_recovered_node() {
     deployment.wait_until_fenced("n2").await;
     assert!(!deployment.nodes["n2"].ready().is_ok());
     assert_eq!(deployment.add("new1", 1).await, 2);
+}
+
+/// Backs up a cluster, stops it, and force-recovers node 3. The sum is 1.
+async fn back_up_and_recover_node_3(backup: &Path) -> Deployment {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.nodes["n3"].backup(backup).await.unwrap();
+    for (_, addr) in PEERS {
+        deployment.stop(addr).await;
+    }
+    deployment.recover(3, "n3", &PEERS, &[1, 2]).await.unwrap();
+    deployment
+}
+
+async fn restore(deployment: &mut Deployment, backup: &Path, peers: &[(u64, &str)]) {
+    for (id, addr) in peers {
+        deployment.start_with(*id, addr, peers, |builder| builder.restore(backup)).await.unwrap();
+    }
+}
+
+/// The restored cluster has taken two IDs and addresses of a fork, and has removed a node with the
+/// ID of that fork's survivor.
+#[tokio::test(start_paused = true)]
+async fn notice_to_a_fork_does_not_fence_a_restored_cluster_at_its_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let mut deployment = back_up_and_recover_node_3(&backup).await;
+    for (id, addr) in [(4, "n4"), (5, "n5")] {
+        deployment.start(id, addr, &[]).await;
+        deployment.nodes["n3"].add(id, addr).await.unwrap();
+    }
+    deployment.wipe("n4").await;
+    deployment.wipe("n5").await;
+    restore(&mut deployment, &backup, &[(3, "n6"), (4, "n4"), (5, "n5")]).await;
+    assert_eq!(deployment.add("n4", 10).await, 11);
+    deployment.start(7, "n7", &[]).await;
+    deployment.nodes["n4"].replace(3, 7, "n7").await.unwrap();
+    deployment.stop("n6").await;
+
+    deployment.start(1, "n1", &PEERS).await;
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.wait_for_warning("n3", "split brain").await;
+    sleep_secs(3).await;
+
+    assert_eq!(deployment.add("n7", 1).await, 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_cluster_at_the_address_of_a_stopped_fork_is_no_fork() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let mut deployment = back_up_and_recover_node_3(&backup).await;
+
+    // Node 1 finds the fork. It must not lead, because a leader's probes would make it forget.
+    deployment.start(1, "n1", &PEERS).await;
+    sleep_secs(3).await;
+    deployment.start(2, "n2", &PEERS).await;
+    eventually("the fork stops", || deployment.nodes["n3"].fault_code().is_some()).await;
+    deployment.wipe("n3").await;
+    deployment.nodes["n1"].transfer_leadership(2).await.unwrap();
+
+    // The original first meets the new node 3 once that has been restored.
+    deployment.network.isolate("n3", &["n1", "n2"]);
+    restore(&mut deployment, &backup, &[(1, "n4"), (2, "n5"), (3, "n3")]).await;
+    assert_eq!(deployment.add("n3", 10).await, 11);
+    deployment.network.heal();
+    sleep_secs(5).await;
+
+    assert_eq!(deployment.add("n4", 1).await, 12);
+    assert_eq!(deployment.add("n1", 1).await, 2);
+}
+
+/// A member of the fork runs at the address of one of the original's members.
+#[tokio::test(start_paused = true)]
+async fn fork_does_not_name_its_own_member_among_those_of_the_original() {
+    let mut deployment = Deployment::start_five().await;
+    for (_, addr) in FIVE_PEERS {
+        deployment.stop(addr).await;
+    }
+    deployment.storage.remove("n2");
+    deployment.recover(1, "n1", &FIVE_PEERS, &[2, 3, 4, 5]).await.unwrap();
+    deployment.add_member(102, "n2").await;
+
+    for (id, addr) in &FIVE_PEERS[2..] {
+        deployment.start(*id, addr, &FIVE_PEERS).await;
+    }
+
+    deployment.wait_for_warning("n1", "still serving on nodes 3, 4 and 5.").await;
 }
 
 /// Starts a cluster in which node 4 has replaced node 3.

@@ -10,6 +10,10 @@ use crate::support::{Command, Ledger, NodeStorage, eventually};
 /// The members of [`Deployment::start_cluster`].
 pub(crate) const PEERS: [(u64, &str); 3] = [(1, "n1"), (2, "n2"), (3, "n3")];
 
+/// The members of [`Deployment::start_five`].
+pub(crate) const FIVE_PEERS: [(u64, &str); 5] =
+    [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4"), (5, "n5")];
+
 /// In-memory nodes and their storage, keyed by address. They need not form a single cluster.
 #[derive(Default)]
 pub(crate) struct Deployment {
@@ -24,6 +28,17 @@ impl Deployment {
         let mut deployment = Self::default();
         deployment.start_all(&PEERS).await;
         assert_eq!(deployment.increment("n2", 1, 1).await, 1);
+        deployment
+    }
+
+    /// Starts a cluster of [`FIVE_PEERS`], in which counter 1 has the value 1 on every node.
+    pub(crate) async fn start_five() -> Self {
+        let mut deployment = Self::default();
+        deployment.start_all(&FIVE_PEERS).await;
+        deployment.increment("n2", 1, 1).await;
+        for node in deployment.nodes.values() {
+            assert_eq!(node.handle().read(1).await, Ok(1));
+        }
         deployment
     }
 
