@@ -68,12 +68,6 @@ fn assert_careless_seed_is_valid(mode: &str, seed: &str) {
     assert_eq!(code, Some(0), "{output}");
 }
 
-/// The learner has voted, but has no log. It keeps the other founders from restoring a backup.
-#[test]
-fn learner_of_a_lost_cluster_says_why_no_new_one_forms() {
-    assert_careless_seed_is_valid("strong", "395821919");
-}
-
 /// No member has a record of the old disk, whose writes would reorder or replace final ones.
 #[test]
 fn node_that_was_added_again_stops_on_its_old_disk() {

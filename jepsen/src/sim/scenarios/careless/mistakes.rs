@@ -6,13 +6,14 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use futures_util::future::{join, select};
+use futures_util::future::{join3, select};
 use rand::{RngExt, seq::IndexedRandom};
 use sixbells::runtime::AsyncRuntime;
 
 use super::{
     ledger::Milestone::{self, Founded, Joined, Written},
-    site::{Backup, HOSTS, NodeSettings, Site},
+    settings::NodeSettings,
+    site::{Layout, Site},
 };
 use crate::{
     nemesis::Link,
@@ -27,7 +28,9 @@ const DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// How likely each mistake is at a start, and each fault at a milestone.
 pub(super) struct Habits {
-    pub(super) uses_replicas: bool,
+    pub(super) layout: Layout,
+    /// Whether most volumes are lost once a cluster serves.
+    pub(super) loses_majority: bool,
     /// Whether the operator acts as soon as a cluster is founded or serves, while a node is cut off.
     is_hasty: bool,
     restarts: u32,
@@ -35,6 +38,7 @@ pub(super) struct Habits {
     favorite: Option<Host>,
     other_peers: f64,
     backup: f64,
+    pub(super) replaces_backups: bool,
     forbids_bootstrap: f64,
     forces_recovery: f64,
     other_volume: f64,
@@ -43,38 +47,41 @@ pub(super) struct Habits {
     disk_stall: f64,
 }
 
-fn chance(probability: f64) -> bool {
+pub(super) fn chance(probability: f64) -> bool {
     world::draw(Stream::Nemesis, |rng| rng.random_bool(probability))
 }
 
 /// Picks one of `choices`, which must not be empty.
-fn pick<T: Copy>(choices: &[T]) -> T {
+pub(super) fn pick<T: Copy>(choices: &[T]) -> T {
     choices[world::draw(Stream::Nemesis, |rng| rng.random_range(0..choices.len()))]
 }
 
 /// Draws a duration whose order of magnitude is uniform, from a millisecond to [`DELAY_MAX`].
-fn any_delay() -> Duration {
+pub(super) fn any_delay() -> Duration {
     DELAY_MAX.div_f64(world::draw(Stream::Nemesis, |rng| rng.random_range(0.0..12.0_f64)).exp2())
 }
 
 /// Draws a duration that usually outlasts an election.
-fn long_delay() -> Duration {
+pub(super) fn long_delay() -> Duration {
     world::draw_duration(Stream::Nemesis, Duration::ZERO..DELAY_MAX)
-}
-
-fn others(host: Host) -> Vec<Host> {
-    HOSTS.into_iter().filter(|other| *other != host).collect()
 }
 
 impl Habits {
     pub(super) fn draw() -> Self {
-        Self {
+        let layout = Layout {
+            host_count: pick(&[3, 3, 4, 5, 5]),
             uses_replicas: chance(0.4),
+            shares_settings: chance(0.4),
+        };
+        Self {
+            layout,
+            loses_majority: chance(0.3),
             restarts: pick(&[2, 3, 4, 6, 10]),
             is_hasty: false,
             favorite: pick(&[None, None, Some(1), Some(1), Some(2)]),
             other_peers: pick(&[0.0, 0.0, 0.4]),
             backup: pick(&[0.0, 0.4, 0.8]),
+            replaces_backups: chance(0.4),
             forbids_bootstrap: pick(&[0.0, 0.0, 0.0, 0.4]),
             forces_recovery: pick(&[0.0, 0.0, 0.0, 0.5]),
             other_volume: pick(&[0.0, 0.0, 0.4, 0.9]),
@@ -87,7 +94,9 @@ impl Habits {
     /// Draws an operator who mainly swaps volumes. That is harmful only after several well-timed
     /// steps, which the other habits almost never produce.
     pub(super) fn draw_hasty() -> Self {
+        let habits = Self::draw();
         Self {
+            layout: Layout { host_count: 3, ..habits.layout },
             is_hasty: true,
             favorite: pick(&[None, Some(1), Some(1)]),
             other_peers: 0.0,
@@ -97,7 +106,7 @@ impl Habits {
             other_volume: 0.9,
             power_failure: 0.0,
             partition: 0.0,
-            ..Self::draw()
+            ..habits
         }
     }
 
@@ -114,19 +123,18 @@ impl Habits {
     }
 
     /// Starts the nodes, and restarts some of them while faults occur.
-    pub(super) async fn make_mistakes(&self, site: &Rc<Site>, backups: &[Backup]) {
+    pub(super) async fn make_mistakes(&self, site: &Rc<Site>) {
         let operator = pin!(async {
-            for host in HOSTS {
+            for &host in &site.hosts {
                 // The first list is usually right, or few runs would have a founder to disturb.
-                let settings =
-                    NodeSettings { lost: Vec::new(), ..self.draw_settings(host, backups) };
-                let peers = if chance(0.7) { HOSTS.into() } else { settings.peers.clone() };
-                self.start(site, host, NodeSettings { peers, ..settings });
+                let settings = self.draw_settings(site, host);
+                let peers = if chance(0.7) { site.hosts.clone() } else { settings.peers.clone() };
+                self.start(site, host, &NodeSettings { peers, lost: Vec::new(), ..settings });
             }
 
             for _ in 0..self.restarts {
                 if self.is_hasty {
-                    self.restart_in_haste(site, backups).await;
+                    self.restart_in_haste(site).await;
                     continue;
                 }
 
@@ -135,57 +143,75 @@ impl Habits {
                 if site.has_failed() {
                     return;
                 }
-                self.restart(site, self.choose_host(actor), backups);
+                self.restart(site, self.choose_host(site, actor));
             }
             SimRuntime::sleep(long_delay()).await;
         });
-        let faults = pin!(join(self.partition_loop(site), self.disk_stall_loop(site)));
+        let faults = pin!(join3(
+            self.partition_loop(site),
+            self.disk_stall_loop(site),
+            self.backup_loop(site)
+        ));
         select(operator, faults).await;
     }
 
-    fn choose_host(&self, actor: Option<Host>) -> Host {
+    fn choose_host(&self, site: &Site, actor: Option<Host>) -> Host {
         match self.favorite.or(actor) {
             Some(host) if chance(0.7) => host,
-            _ => pick(&HOSTS),
+            _ => pick(&site.hosts),
         }
     }
 
     /// Restarts a node while the newest cluster has reached only some of its founders. Another node
     /// is then cut off for a while, so that different nodes meet.
-    async fn restart_in_haste(&self, site: &Rc<Site>, backups: &[Backup]) {
+    async fn restart_in_haste(&self, site: &Rc<Site>) {
         let founder = wait_for(site, Founded, DELAY_MAX).await;
         let absent = match founder {
-            Some(founder) => pick(&[founder, pick(&others(founder))]),
-            None => pick(&HOSTS),
+            Some(founder) => pick(&[founder, pick(&site.others(founder))]),
+            None => pick(&site.hosts),
         };
         cut_off(site, absent);
         if Some(absent) != founder {
             wait_for(site, Written, DELAY_MAX).await;
         }
 
-        self.restart(site, self.choose_host(founder), backups);
-        cut_off(site, pick(&others(absent)));
+        self.restart(site, self.choose_host(site, founder));
+        cut_off(site, pick(&site.others(absent)));
         SimRuntime::sleep(long_delay()).await;
         heal(site);
     }
 
-    fn draw_settings(&self, host: Host, backups: &[Backup]) -> NodeSettings {
-        let mut settings = NodeSettings::default();
+    fn draw_settings(&self, site: &Site, host: Host) -> NodeSettings {
+        let mut settings = NodeSettings::new(&site.hosts);
         if chance(self.other_peers) {
-            let companion = pick(&[host, host, pick(&HOSTS)]);
+            let companion = pick(&[host, host, pick(&site.hosts)]);
             settings.peers.retain(|peer| [host, companion].contains(peer));
         }
         if chance(self.backup) {
+            let backups = site.backups.borrow();
             settings.backup = world::draw(Stream::Nemesis, |rng| backups.choose(rng).cloned());
         }
         settings.may_bootstrap = !chance(self.forbids_bootstrap);
         if chance(self.forces_recovery) {
-            settings.lost = others(host);
+            let mut lost = site.others(host);
+            if lost.len() > 2 && chance(0.5) {
+                let spared = pick(&lost);
+                lost.retain(|other| *other != spared);
+            }
+
+            let log_end = site.ledger.lock().log_end_at(host);
+            match log_end {
+                Some(last) if chance(0.5) => {
+                    let lost = Vec::from_iter(lost.iter().map(Host::to_string)).join(",");
+                    settings.recovery = Some(format!("{lost}@{last}"));
+                }
+                _ => settings.lost = lost,
+            }
         }
         settings
     }
 
-    fn restart(&self, site: &Rc<Site>, host: Host, backups: &[Backup]) {
+    fn restart(&self, site: &Rc<Site>, host: Host) {
         site.note(&format!("node {host} is killed"));
         site.kill(host);
         if chance(self.power_failure) {
@@ -201,11 +227,16 @@ impl Habits {
                 site.mount_empty(host);
             }
         }
-        self.start(site, host, self.draw_settings(host, backups));
+
+        // A supervisor restarts a node with the settings that it finds.
+        let is_unchanged = self.layout.shares_settings && chance(0.5);
+        let found = site.machine(host).settings.clone();
+        let settings = if is_unchanged { found } else { self.draw_settings(site, host) };
+        self.start(site, host, &settings);
     }
 
-    fn start(&self, site: &Rc<Site>, host: Host, settings: NodeSettings) {
-        site.machine(host).settings = settings;
+    fn start(&self, site: &Rc<Site>, host: Host, settings: &NodeSettings) {
+        site.configure(host, settings);
         if chance(self.power_failure) {
             let operations = world::draw(Stream::Nemesis, |rng| rng.random_range(0..80));
             let disk = site.machine(host).disk().clone();
@@ -223,7 +254,7 @@ impl Habits {
                 continue;
             }
 
-            cut_off(site, pick(&HOSTS));
+            cut_off(site, pick(&site.hosts));
             let skip_milestones = async { while milestones.recv().await.is_ok() {} };
             let _ = SimRuntime::timeout(long_delay(), skip_milestones).await;
             heal(site);
@@ -235,10 +266,28 @@ impl Habits {
         let mut milestones = site.ledger.lock().milestones.subscribe();
         while milestones.recv().await.is_ok() {
             if chance(self.disk_stall) {
-                let host = pick(&HOSTS);
+                let host = pick(&site.hosts);
                 let duration = long_delay();
                 site.note(&format!("the disk of node {host} stalls for {duration:.3?}"));
                 world::stall_disk(host, duration);
+            }
+        }
+    }
+
+    /// Replaces the contents of backup files, often just as the founders agree to restore one.
+    async fn backup_loop(&self, site: &Site) {
+        let backups = site.backups.borrow().clone();
+        if !self.replaces_backups || backups.is_empty() {
+            return;
+        }
+
+        loop {
+            wait_for_next_step(site, pick(&[None, Some(Joined)])).await;
+            let backup = pick(&Vec::from_iter(&backups));
+            site.note(&format!("backup {} is replaced", backup.number));
+            let replaced = if chance(0.5) { backup.replace() } else { backup.overwrite() };
+            if let Err(error) = replaced {
+                return site.ledger.lock().fail(format!("cannot replace a backup: {error}"));
             }
         }
     }
@@ -249,7 +298,7 @@ fn cut_off(site: &Site, host: Host) {
     site.note(&format!("node {host} is cut off"));
     let both_ways = |to| [Link { from: host, to }, Link { from: to, to: host }];
     site.network.heal();
-    site.network.partition(others(host).into_iter().flat_map(both_ways));
+    site.network.partition(site.others(host).into_iter().flat_map(both_ways));
 }
 
 fn heal(site: &Site) {

@@ -1,9 +1,11 @@
-//! A careless operator forms a cluster of three nodes.
+//! A careless operator forms a cluster of three to five nodes.
 //!
 //! From time zero, every start draws the node's peer list, its backup, its `bootstrap` and recovery
-//! settings, and its volume: the current one, an empty one or an earlier one. A kill or a power
-//! failure can interrupt any disk operation, and clients write and read throughout. In the end, the
-//! operator gives all nodes the same settings, and follows the advice of `why`.
+//! settings, and its volume: the current one, an empty one or an earlier one. In some runs, all
+//! hosts share one set of settings, and a backup file can be replaced at any moment. A kill or a
+//! power failure can interrupt any disk operation, and clients write and read throughout. In the
+//! end, the operator gives all nodes the same settings, and follows the advice of `why`. Some runs
+//! then lose most of their volumes, and have to be recovered (`disaster`).
 //!
 //! Several clusters may form in one run, and a host may hold several node IDs. The Raft oracles
 //! assume one of each, so this scenario has its own nodes (`site`) and its own checks (`ledger`).
@@ -11,27 +13,36 @@
 //! # Checks
 //!
 //! - One cluster ID has one history.
-//! - An acknowledged write is never overwritten. Only a cluster that begins after the write may
-//!   leave it behind.
+//! - An acknowledged write is never lost. A forced recovery keeps the writes that its survivor had,
+//!   and a restore keeps the write in its backup, with its idempotency key.
 //! - Of the backups that are present when the last founder joins an attempt, that of the lowest
 //!   node ID is restored. A warning names any other.
+//! - One value of `SIXBELLS_RECOVER` recovers one survivor.
 //! - A fork and its original do not both keep accepting writes once they can reach each other.
+//! - A node is fenced only if a related cluster exists, or did so recently.
 //! - Once the settings agree again, a cluster serves, or `why` names a remedy that works. No remedy
-//!   may be needed unless a volume was swapped or a recovery was forced.
+//!   may be needed unless a volume was swapped or a recovery was forced. The remedy for a stalled
+//!   restore does not form an empty cluster.
 //!
 //! # Exemptions
 //!
-//! A cluster may lack a later write of another cluster in the two cases that
+//! A cluster may lack a write of another cluster in the two cases that
 //! `docs/runbook.md#two-clusters` describes:
 //!
 //! - No volume took part in founding both, so neither could know of the other.
 //! - One of them began with a forced recovery, which cannot tell a lost node from an unreachable
-//!   one.
+//!   one, and its survivor did not have the write.
+//!
+//! For the same reason, a second survivor may be recovered while the first is down or still
+//! starting, or before the faults have ended.
 
+mod backups;
+mod disaster;
 mod journal;
 mod ledger;
 mod mistakes;
 mod remedies;
+mod settings;
 mod site;
 
 use std::{
@@ -92,13 +103,22 @@ pub(crate) fn run(seed: u64, log: Option<Box<dyn FnMut(String)>>) -> Outcome {
 async fn operate(seed: u64, network: SimNetwork, ledger: SharedLedger) -> Result<(), String> {
     let habits = if seed.is_multiple_of(4) { Habits::draw_hasty() } else { Habits::draw() };
     network.set_links(habits.links());
-    let site = Site::new(network, ledger, habits.uses_replicas);
+    let site = Site::new(network, ledger, habits.layout);
 
     let result = async {
-        let backups = if habits.uses_backups() { site.take_backups().await? } else { Vec::new() };
+        if habits.uses_backups() {
+            let taken = site.take_backups(habits.replaces_backups).await;
+            taken.map_err(|error| format!("cannot take a backup: {error}"))?;
+        }
         site.spawn_clients();
-        habits.make_mistakes(&site, &backups).await;
-        remedies::settle(&site).await
+        habits.make_mistakes(&site).await;
+        remedies::settle(&site).await?;
+
+        if habits.loses_majority && !site.has_failed() {
+            disaster::lose_majority(&site).await;
+            remedies::settle(&site).await?;
+        }
+        Ok(())
     };
     let result = result.await;
     site.tear_down();

@@ -1,23 +1,30 @@
-//! Three hosts with their volumes, processes and clients.
+//! The hosts, with their volumes, processes and clients.
 //!
 //! A supervisor restarts a process that has died or was assigned a new ID. After any other
 //! exit, the node stays down until the operator starts it.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
-    fmt,
+    collections::BTreeMap,
+    fs,
     ops::Range,
-    path::Path,
     rc::Rc,
     sync::Arc,
     time::Duration,
 };
 
 use rand::RngExt;
-use sixbells::{Builder, Config, ErrorCode, Node, StartError, Why, inspect, runtime::AsyncRuntime};
+use sixbells::{
+    Builder, Config, Error, ErrorCode, Node, StartError, Why, inspect, runtime::AsyncRuntime,
+};
 use tokio::sync::oneshot;
 
-use super::{journal::Journal, ledger::SharedLedger};
+use super::{
+    backups::{self, Backup},
+    journal::Journal,
+    ledger::SharedLedger,
+    settings::NodeSettings,
+};
 use crate::sim::{
     Host, SimNetwork, SimRuntime,
     cluster::{
@@ -27,8 +34,6 @@ use crate::sim::{
     },
     world::{self, HARNESS, Stream, disk::SimDisk},
 };
-
-pub(super) const HOSTS: [Host; 3] = [1, 2, 3];
 
 /// The host that runs `why`, and the earlier clusters from which the backups are taken.
 const OPERATOR_HOST: Host = 9;
@@ -46,58 +51,14 @@ const SUPERVISOR_DELAY: Duration = Duration::from_millis(50);
 /// The simulated network has no keepalive, so the transfer's timeout stands in for it.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(25);
 
-/// The backup of a journal that holds only `value`.
-#[derive(Clone)]
-pub(super) struct Backup {
-    pub(super) value: u64,
-    file: Arc<TempBackupFile>,
-}
-
-impl Backup {
-    pub(super) fn path(&self) -> &Path {
-        &self.file.0
-    }
-}
-
-/// What a node is started with.
-#[derive(Clone)]
-pub(super) struct NodeSettings {
-    /// The hosts in `peers`, or in the list of replicas.
-    pub(super) peers: Vec<Host>,
-    pub(super) backup: Option<Backup>,
-    pub(super) may_bootstrap: bool,
-    /// The members to declare lost in a forced recovery.
-    pub(super) lost: Vec<u64>,
-}
-
-impl Default for NodeSettings {
-    fn default() -> Self {
-        Self { peers: HOSTS.into(), backup: None, may_bootstrap: true, lost: Vec::new() }
-    }
-}
-
-impl fmt::Display for NodeSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "peers {:?}", self.peers)?;
-        if let Some(backup) = &self.backup {
-            write!(f, ", backup {}", backup.value)?;
-        }
-        if !self.may_bootstrap {
-            write!(f, ", bootstrap(false)")?;
-        }
-        if !self.lost.is_empty() {
-            write!(f, ", recover({:?})", self.lost)?;
-        }
-        Ok(())
-    }
-}
-
-#[derive(Default)]
 pub(super) struct Machine {
     /// Every volume that the host has had.
     volumes: Vec<SimDisk>,
     mounted: usize,
+    /// The settings of the next start.
     pub(super) settings: NodeSettings,
+    /// The settings of the latest start.
+    pub(super) started_with: NodeSettings,
     node: Option<Arc<Node<Journal>>>,
     /// Whether the latest process has refused to start, or has stopped itself.
     pub(super) has_exited: bool,
@@ -106,6 +67,18 @@ pub(super) struct Machine {
 }
 
 impl Machine {
+    fn new(hosts: &[Host]) -> Self {
+        Self {
+            volumes: Vec::new(),
+            mounted: 0,
+            settings: NodeSettings::new(hosts),
+            started_with: NodeSettings::new(hosts),
+            node: None,
+            has_exited: false,
+            incarnation: 0,
+        }
+    }
+
     pub(super) fn disk(&self) -> &SimDisk {
         &self.volumes[self.mounted]
     }
@@ -116,34 +89,58 @@ impl Machine {
     }
 }
 
+/// How the cluster is deployed.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub(super) host_count: Host,
+    pub(super) uses_replicas: bool,
+    /// Whether all hosts read one set of settings when they start, as the pods of a StatefulSet do.
+    pub(super) shares_settings: bool,
+}
+
 pub(super) struct Site {
     pub(super) network: SimNetwork,
     pub(super) ledger: SharedLedger,
-    uses_replicas: bool,
-    machines: [RefCell<Machine>; 3],
+    pub(super) hosts: Vec<Host>,
+    pub(super) backups: RefCell<Vec<Backup>>,
+    layout: Layout,
+    machines: BTreeMap<Host, RefCell<Machine>>,
     next_value: Cell<u64>,
 }
 
 impl Site {
-    pub(super) fn new(network: SimNetwork, ledger: SharedLedger, uses_replicas: bool) -> Rc<Self> {
+    pub(super) fn new(network: SimNetwork, ledger: SharedLedger, layout: Layout) -> Rc<Self> {
+        let hosts = Vec::from_iter(1..=layout.host_count);
+        let machines = hosts.iter().map(|host| (*host, Machine::new(&hosts).into())).collect();
         let next_value = Cell::new(FIRST_CLIENT_VALUE);
-        let site =
-            Self { network, ledger, uses_replicas, machines: Default::default(), next_value };
-        for host in HOSTS {
+        let backups = RefCell::default();
+        let site = Self { network, ledger, hosts, backups, layout, machines, next_value };
+        for &host in &site.hosts {
             site.mount_empty(host);
             // Without this, the network would not know the host of a node that has never run.
             drop(site.network.client(host, address(host), CLUSTER));
         }
-        site.note(if uses_replicas { "the nodes are replicas" } else { "the nodes have `peers`" });
+
+        let kind = if layout.uses_replicas { "are replicas" } else { "have `peers`" };
+        let sharing = if layout.shares_settings { ", and share their settings" } else { "" };
+        site.note(&format!("the {} nodes {kind}{sharing}", layout.host_count));
         Rc::new(site)
     }
 
     pub(super) fn machine(&self, host: Host) -> RefMut<'_, Machine> {
-        let [one, two, three] = &self.machines;
-        match host {
-            1 => one.borrow_mut(),
-            2 => two.borrow_mut(),
-            _ => three.borrow_mut(),
+        self.machines[&host].borrow_mut()
+    }
+
+    pub(super) fn others(&self, host: Host) -> Vec<Host> {
+        self.hosts.iter().copied().filter(|other| *other != host).collect()
+    }
+
+    /// Sets what `host` next starts with, and every host that shares its settings.
+    pub(super) fn configure(&self, host: Host, settings: &NodeSettings) {
+        for &other in &self.hosts {
+            if other == host || self.layout.shares_settings {
+                self.machine(other).settings = settings.clone();
+            }
         }
     }
 
@@ -156,7 +153,7 @@ impl Site {
     }
 
     pub(super) fn has_swapped_volumes(&self) -> bool {
-        HOSTS.into_iter().any(|host| self.machine(host).volumes.len() > 1)
+        self.hosts.iter().any(|host| self.machine(*host).volumes.len() > 1)
     }
 
     /// Gives a host that is down a new volume.
@@ -187,10 +184,17 @@ impl Site {
             machine.incarnation += 1;
             machine.node.take()
         };
+        self.ledger.lock().on_stop(host);
         world::kill(host);
         self.network.unplug(host);
         world::on(host, || drop(node));
         self.machine(host).disk().exit();
+    }
+
+    /// Kills the process of `host`, if any, and starts another after `delay`.
+    pub(super) fn restart_after(self: &Rc<Self>, host: Host, delay: Duration) {
+        self.kill(host);
+        self.start_after(host, delay);
     }
 
     /// Starts a host that is down after `delay`, with its current settings and volume.
@@ -215,22 +219,25 @@ impl Site {
     /// Starts the process of `host`. The result is an error if the host dies.
     fn spawn_process(self: &Rc<Self>, host: Host) -> oneshot::Receiver<NodeExit> {
         let (disk, volume, settings) = {
-            let machine = self.machine(host);
+            let mut machine = self.machine(host);
+            machine.started_with = machine.settings.clone();
             (machine.disk().clone(), machine.mounted, machine.settings.clone())
         };
         self.note(&format!("node {host} starts on volume {volume} with {settings}"));
         world::boot(host);
         disk.boot();
         let cluster = inspect::cluster_id(&disk).unwrap_or(0);
-        self.ledger.lock().on_start((host, volume), cluster, settings.backup.clone());
+        self.ledger.lock().on_start((host, volume), cluster, &settings);
 
         let site = self.clone();
         let (sender, receiver) = oneshot::channel();
         world::spawn_on(host, async move {
-            let exit = match site.start_node(host, site.builder(host, settings), disk).await {
+            let start = async { site.start_node(host, site.builder(host, settings)?, disk).await };
+            let exit = match start.await {
                 Ok(node) => {
                     let node = Arc::new(node);
                     site.machine(host).node = Some(node.clone());
+                    site.ledger.lock().on_listening(host);
                     let reason = node.stopped().await;
                     NodeExit::Stopped { code: node.fault_code(), reason }
                 }
@@ -241,18 +248,21 @@ impl Site {
         receiver
     }
 
-    fn builder(&self, host: Host, settings: NodeSettings) -> Builder<Journal> {
-        let NodeSettings { peers, backup, may_bootstrap, lost } = settings;
-        let builder = if self.uses_replicas {
+    fn builder(&self, host: Host, settings: NodeSettings) -> Result<Builder<Journal>, StartError> {
+        let NodeSettings { peers, backup, may_bootstrap, lost, recovery } = settings;
+        let builder = if self.layout.uses_replicas {
             Node::replica(peers.into_iter().map(address)).heal_interval(Duration::from_secs(1))
         } else {
             Node::builder(host).peers(peers.into_iter().map(|peer| (peer, address(peer))))
         };
         let config = Config { snapshot_timeout: KEEPALIVE_IDLE, ..Config::default() };
-        let builder = builder.config(config).bootstrap(may_bootstrap).recover(lost);
-        match backup {
-            Some(backup) => builder.restore(backup.path()),
-            None => builder,
+        let mut builder = builder.config(config).bootstrap(may_bootstrap).recover(lost);
+        if let Some(backup) = backup {
+            builder = builder.restore(backup.path());
+        }
+        match recovery {
+            Some(value) => builder.simulate_recovery_setting(&value),
+            None => Ok(builder),
         }
     }
 
@@ -295,7 +305,7 @@ impl Site {
 
     /// Starts a client on each host, which writes and reads through the local node.
     pub(super) fn spawn_clients(self: &Rc<Self>) {
-        for host in HOSTS {
+        for &host in &self.hosts {
             let site = self.clone();
             world::spawn_on(HARNESS, async move {
                 loop {
@@ -311,17 +321,40 @@ impl Site {
         let handle = node.handle();
         let invoked_at = world::now();
         if world::draw(Stream::Load, |rng| rng.random_bool(0.3)) {
-            if let Ok(Ok(history)) = SimRuntime::timeout(REQUEST_TIMEOUT, handle.read(())).await {
-                self.ledger.lock().check_result(host, invoked_at, &history);
+            let read = SimRuntime::timeout(REQUEST_TIMEOUT, handle.read(())).await;
+            let Ok(Ok(history)) = read else { return };
+            self.ledger.lock().check_result(host, invoked_at, &history);
+            if let Some(value) = history.first().filter(|value| **value < FIRST_CLIENT_VALUE) {
+                self.retry_restored_write(host, &node, *value).await;
             }
             return;
         }
 
         let value = self.next_value.replace(self.next_value.get() + 1);
-        if let Ok(Ok(history)) = SimRuntime::timeout(REQUEST_TIMEOUT, handle.write(value)).await {
-            let mut ledger = self.ledger.lock();
-            ledger.check_result(host, invoked_at, &history);
-            ledger.on_write(host, value);
+        match SimRuntime::timeout(REQUEST_TIMEOUT, handle.write(value)).await {
+            Ok(Ok(history)) => {
+                let mut ledger = self.ledger.lock();
+                ledger.check_result(host, invoked_at, &history);
+                ledger.on_write(host, value);
+            }
+            Ok(Err(Error::Unavailable(reason))) => {
+                self.ledger.lock().check_rejection(host, &reason);
+            }
+            _ => {}
+        }
+    }
+
+    /// Repeats the write of `value`, which `node` has from a backup, under its idempotency key.
+    async fn retry_restored_write(&self, host: Host, node: &Node<Journal>, value: u64) {
+        let handle = node.handle();
+        let retry = handle.write_once(backups::key_of(value), value);
+        if let Ok(Ok(history)) = SimRuntime::timeout(REQUEST_TIMEOUT, retry).await
+            && history != [value]
+        {
+            self.ledger.lock().fail(format!(
+                "a retry was applied twice: the backup holds {value}, but node {host} returned \
+                 {history:?} for its key"
+            ));
         }
     }
 
@@ -331,37 +364,47 @@ impl Site {
         inspect::why(&*transport, address(host), WHY_TIMEOUT).await
     }
 
-    /// Takes a backup of each of two earlier clusters.
-    pub(super) async fn take_backups(self: &Rc<Self>) -> Result<Vec<Backup>, String> {
-        let mut backups = Vec::new();
-        for value in [1, 2] {
-            let site = self.clone();
-            let (sender, receiver) = oneshot::channel();
-            world::boot(OPERATOR_HOST);
-            world::spawn_on(OPERATOR_HOST, async move {
-                drop(sender.send(site.take_backup(value).await));
-            });
-            let backup = receiver.await.map_err(anyhow::Error::from).flatten();
-            world::kill(OPERATOR_HOST);
-            self.network.unplug(OPERATOR_HOST);
-            backups.push(backup.map_err(|error| format!("cannot take a backup: {error}"))?);
+    /// Fills the backup files from earlier clusters. Only if `with_replacements` can a file's
+    /// contents change later.
+    pub(super) async fn take_backups(
+        self: &Rc<Self>,
+        with_replacements: bool,
+    ) -> anyhow::Result<()> {
+        for number in backups::FILES {
+            let mut contents = vec![self.take_backup(number).await?];
+            if with_replacements {
+                contents.push(self.take_backup(number + backups::SECOND_CONTENTS_OFFSET).await?);
+            }
+            self.backups.borrow_mut().push(Backup::new(number, contents)?);
         }
-        Ok(backups)
+        Ok(())
     }
 
-    async fn take_backup(&self, value: u64) -> anyhow::Result<Backup> {
-        let builder = Node::builder(1).peers([(1, address(OPERATOR_HOST))]);
-        let disk = SimDisk::new(OPERATOR_HOST, FSYNC_LATENCY);
-        let node = self.start_node(OPERATOR_HOST, builder, disk).await?;
-        node.handle().write(value).await?;
+    /// Returns the backup of a new cluster whose journal holds only `value`.
+    async fn take_backup(self: &Rc<Self>, value: u64) -> anyhow::Result<Vec<u8>> {
+        let site = self.clone();
+        let take = async move {
+            let builder = Node::builder(1).peers([(1, address(OPERATOR_HOST))]);
+            let disk = SimDisk::new(OPERATOR_HOST, FSYNC_LATENCY);
+            let node = site.start_node(OPERATOR_HOST, builder, disk).await?;
+            node.handle().write_once(backups::key_of(value), value).await?;
 
-        let backup = Backup { value, file: Arc::new(TempBackupFile::new()) };
-        node.backup(backup.path()).await?;
-        Ok(backup)
+            let file = TempBackupFile::new();
+            node.backup(&file.0).await?;
+            Ok(fs::read(&file.0)?)
+        };
+
+        let (sender, receiver) = oneshot::channel();
+        world::boot(OPERATOR_HOST);
+        world::spawn_on(OPERATOR_HOST, async move { drop(sender.send(take.await)) });
+        let contents = receiver.await;
+        world::kill(OPERATOR_HOST);
+        self.network.unplug(OPERATOR_HOST);
+        contents?
     }
 
     /// Kills all nodes, which breaks the reference cycles between them and the network.
     pub(super) fn tear_down(&self) {
-        HOSTS.into_iter().for_each(|host| self.kill(host));
+        self.hosts.iter().for_each(|host| self.kill(*host));
     }
 }

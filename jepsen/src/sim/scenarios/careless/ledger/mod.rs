@@ -3,6 +3,8 @@
 //! The ledger watches the disks and the clients' results, so it does not depend on how the founders
 //! agree.
 
+mod forks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -12,7 +14,11 @@ use std::{
 use sixbells::storage::LogId;
 use tokio::sync::broadcast;
 
-use super::site::{Backup, FIRST_CLIENT_VALUE};
+use super::{
+    backups::{Backup, file_of},
+    settings::NodeSettings,
+    site::FIRST_CLIENT_VALUE,
+};
 use crate::sim::{Host, Observation, SimNetwork, cluster::address, world};
 
 pub(super) type ClusterId = u64;
@@ -43,6 +49,8 @@ impl SharedLedger {
             volumes: BTreeMap::new(),
             clusters: BTreeMap::new(),
             writes: Vec::new(),
+            calm_since: None,
+            is_restore_owed: false,
             steps: Vec::new(),
             violation: None,
         })))
@@ -61,6 +69,10 @@ pub(super) struct Ledger {
     volumes: BTreeMap<VolumeId, Volume>,
     clusters: BTreeMap<ClusterId, Cluster>,
     writes: Vec<AcknowledgedWrite>,
+    /// When the faults of the network and the disks ended.
+    pub(super) calm_since: Option<Duration>,
+    /// Whether the operator is repeating a stalled restore, so that no empty cluster may form.
+    pub(super) is_restore_owed: bool,
     pub(super) steps: Vec<String>,
     /// The first violation.
     pub(super) violation: Option<String>,
@@ -70,6 +82,11 @@ struct Process {
     volume: VolumeId,
     /// Its backup, until a warning names it. That can be just before the peer's data is durable.
     backup: Option<Backup>,
+    /// Its value of `SIXBELLS_RECOVER`.
+    recovery: Option<String>,
+    started_at: Duration,
+    /// When its startup finished, unless it has stopped since.
+    listening_since: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -77,6 +94,10 @@ struct Volume {
     cluster: ClusterId,
     /// Whether a log entry or a snapshot was ever stored here.
     has_data: bool,
+    /// Whether its node was the survivor of a forced recovery.
+    was_recovered: bool,
+    /// Where its log ended when a node last started on it.
+    last_at_start: Option<LogId>,
     /// A backup that this volume's node had when it got its data from a peer, until a warning names
     /// it.
     unused_backup: Option<Backup>,
@@ -86,11 +107,17 @@ struct Volume {
 struct Cluster {
     /// When a node first stored the cluster's ID.
     began_at: Duration,
+    /// When one of its nodes last stopped.
+    stopped_at: Option<Duration>,
     /// The volumes that stored the ID before the cluster was founded.
     founders: BTreeSet<VolumeId>,
-    /// The value in the backup that had to win when the last founder joined.
+    /// The number of the backup file that had to win when the last founder joined.
     expected_backup: Option<u64>,
     origin: Option<Origin>,
+    /// The value of `SIXBELLS_RECOVER` that created it.
+    recovery: Option<String>,
+    /// The acknowledged writes of earlier clusters that its survivor had.
+    inherited: Vec<u64>,
     /// The entries that any member has stored.
     entries: BTreeSet<LogId>,
     /// The longest history that any member has shown.
@@ -102,13 +129,16 @@ struct Cluster {
 enum Origin {
     FirstEntry { hash: u64 },
     Restore { last: LogId },
-    ForcedRecovery { original: ClusterId },
+    ForcedRecovery { original: ClusterId, survivor: Host },
 }
 
 struct AcknowledgedWrite {
     cluster: ClusterId,
     value: u64,
     acknowledged_at: Duration,
+    /// The cluster's latest entry at that time. By Raft's leader completeness, every log that ends
+    /// there or later has the write.
+    log_end: Option<LogId>,
 }
 
 impl Ledger {
@@ -130,11 +160,32 @@ impl Ledger {
         &mut self,
         volume: VolumeId,
         cluster: ClusterId,
-        backup: Option<Backup>,
+        settings: &NodeSettings,
     ) {
         // A power failure may have undone the last change of the ID.
         self.volumes.entry(volume).or_default().cluster = cluster;
-        self.processes.insert(volume.0, Process { volume, backup });
+        let process = Process {
+            volume,
+            backup: settings.backup.clone(),
+            recovery: settings.recovery.clone(),
+            started_at: world::now(),
+            listening_since: None,
+        };
+        self.processes.insert(volume.0, process);
+    }
+
+    pub(super) fn on_listening(&mut self, host: Host) {
+        if let Some(process) = self.processes.get_mut(&host) {
+            process.listening_since = Some(world::now());
+        }
+    }
+
+    pub(super) fn on_stop(&mut self, host: Host) {
+        let Some(process) = self.processes.get_mut(&host) else { return };
+        if process.listening_since.take().is_some() {
+            let id = self.cluster_at(host);
+            self.clusters.entry(id).and_modify(|cluster| cluster.stopped_at = Some(world::now()));
+        }
     }
 
     /// Records the cluster ID that `volume` has after a change of its metadata.
@@ -153,8 +204,8 @@ impl Ledger {
         let new = Cluster { began_at: world::now(), ..Cluster::default() };
         let cluster = self.clusters.entry(id).or_insert(new);
         if is_starting {
-            world::reach("careless: a recovery was forced");
-            cluster.origin = Some(Origin::ForcedRecovery { original: previous });
+            self.volumes.entry(volume).or_default().was_recovered = true;
+            return self.on_recovery(host, previous, id);
         }
         // A late request can reach a founder's next volume, which does not become a founder.
         if cluster.origin.is_some() || cluster.founders.iter().any(|(known, _)| *known == host) {
@@ -166,12 +217,13 @@ impl Ledger {
             cluster.founders.contains(&process.volume)
                 && self.network.is_listening(&address(**host))
         });
-        cluster.expected_backup = present.find_map(|(_, it)| Some(it.backup.as_ref()?.value));
+        cluster.expected_backup = present.find_map(|(_, it)| Some(it.backup.as_ref()?.number));
         let _ = self.milestones.send((Milestone::Joined, host));
     }
 
     pub(super) fn observe(&mut self, event: &Observation) {
         match event {
+            Observation::Started { node, state, .. } => self.on_log_opened(*node, state.last),
             Observation::Appended { node, entries } => {
                 for entry in entries {
                     let origin = Origin::FirstEntry { hash: entry.hash };
@@ -188,6 +240,16 @@ impl Ledger {
                 }
             }
             _ => {}
+        }
+    }
+
+    fn on_log_opened(&mut self, host: Host, last: Option<LogId>) {
+        let Some(process) = self.processes.get(&host) else { return };
+        let volume = self.volumes.entry(process.volume).or_default();
+        // An interrupted recovery has moved the log's end to an entry of the next cluster.
+        let entries = self.clusters.get(&volume.cluster).map(|cluster| &cluster.entries);
+        if last.is_none_or(|last| entries.is_some_and(|entries| entries.contains(&last))) {
+            volume.last_at_start = last;
         }
     }
 
@@ -208,6 +270,9 @@ impl Ledger {
             None => {
                 self.note(&format!("node {host} founds cluster {id:x}: {origin:?}"));
                 let _ = self.milestones.send((Milestone::Founded, host));
+                if self.is_restore_owed && !is_restoring {
+                    self.fail(format!("the remedy for a restore formed the empty cluster {id:x}"));
+                }
             }
             Some(known) if known == origin => {}
             Some(known) => self.fail(format!(
@@ -217,16 +282,29 @@ impl Ledger {
         }
     }
 
+    /// Returns the volume that `host` last started with.
+    fn volume_at(&self, host: Host) -> Option<&Volume> {
+        self.volumes.get(&self.processes.get(&host)?.volume)
+    }
+
     /// Returns the cluster ID on the volume that `host` last started with.
     pub(super) fn cluster_at(&self, host: Host) -> ClusterId {
-        let volume = self.processes.get(&host).and_then(|it| self.volumes.get(&it.volume));
-        volume.map_or(0, |volume| volume.cluster)
+        self.volume_at(host).map_or(0, |volume| volume.cluster)
+    }
+
+    /// Returns the latest entry that any member has stored in the cluster of `host`.
+    pub(super) fn log_end_at(&self, host: Host) -> Option<LogId> {
+        self.clusters.get(&self.cluster_at(host))?.entries.last().copied()
+    }
+
+    /// Returns the number of the backup file that the cluster of `host` is to be restored from.
+    pub(super) fn backup_expected_at(&self, host: Host) -> Option<u64> {
+        self.clusters.get(&self.cluster_at(host))?.expected_backup
     }
 
     /// Whether the volume of `host` has a cluster ID, but none of that cluster's data.
     pub(super) fn is_bound_without_data(&self, host: Host) -> bool {
-        let volume = self.processes.get(&host).and_then(|it| self.volumes.get(&it.volume));
-        volume.is_some_and(|volume| volume.cluster != 0 && !volume.has_data)
+        self.volume_at(host).is_some_and(|volume| volume.cluster != 0 && !volume.has_data)
     }
 
     pub(super) fn on_warning(&mut self, host: Host, text: &str) {
@@ -243,8 +321,7 @@ impl Ledger {
 
     /// Whether `host` has a backup that was not restored, and that no warning has named.
     pub(super) fn has_unused_backup(&self, host: Host) -> bool {
-        let volume = self.processes.get(&host).and_then(|it| self.volumes.get(&it.volume));
-        volume.is_some_and(|volume| volume.unused_backup.is_some())
+        self.volume_at(host).is_some_and(|volume| volume.unused_backup.is_some())
     }
 
     /// Records a write that `host` has acknowledged.
@@ -254,7 +331,13 @@ impl Ledger {
             self.note(&format!("cluster {cluster:x} acknowledges its first write, at node {host}"));
             let _ = self.milestones.send((Milestone::Written, host));
         }
-        self.writes.push(AcknowledgedWrite { cluster, value, acknowledged_at: world::now() });
+        let log_end = self.log_end_at(host);
+        self.writes.push(AcknowledgedWrite {
+            cluster,
+            value,
+            acknowledged_at: world::now(),
+            log_end,
+        });
     }
 
     /// Checks the `history` that a linearizable request has returned at `host`.
@@ -271,11 +354,18 @@ impl Ledger {
             cluster.history = history.to_vec();
         }
 
-        let restored = history.first().copied().filter(|value| *value < FIRST_CLIENT_VALUE);
+        let restored = history.first().copied().filter(|it| *it < FIRST_CLIENT_VALUE).map(file_of);
         let expected = cluster.expected_backup;
-        if restored != expected && !matches!(cluster.origin, Some(Origin::ForcedRecovery { .. })) {
+        if restored != expected {
             return self.fail(format!(
                 "cluster {id:x} has restored the wrong backup: {restored:?} instead of {expected:?}"
+            ));
+        }
+
+        if let Some(value) = cluster.inherited.iter().find(|it| !history.contains(it)).copied() {
+            return self.fail(format!(
+                "a forced recovery has lost {value}, which its survivor had: node {host} of \
+                 cluster {id:x} returned {history:?}"
             ));
         }
 
@@ -294,25 +384,14 @@ impl Ledger {
 
     /// Whether cluster `id` may lack `write`. The module's header lists the exemptions.
     fn may_lack(&self, id: ClusterId, write: &AcknowledgedWrite) -> bool {
-        let cluster = &self.clusters[&id];
-        // A cluster that began with a forced recovery has no founders.
+        // A cluster that began with a forced recovery has no founders, but has `inherited` writes.
         id != write.cluster
-            && (cluster.began_at > write.acknowledged_at
-                || cluster.founders.is_disjoint(&self.clusters[&write.cluster].founders))
+            && self.clusters[&id].founders.is_disjoint(&self.clusters[&write.cluster].founders)
     }
 
     /// Returns the clusters that have acknowledged a write after `since`.
     pub(super) fn writers_since(&self, since: Duration) -> BTreeSet<ClusterId> {
         let recent = self.writes.iter().filter(|write| write.acknowledged_at > since);
         recent.map(|write| write.cluster).collect()
-    }
-
-    /// Returns each cluster that began with a forced recovery, and its original.
-    pub(super) fn forks(&self) -> Vec<(ClusterId, ClusterId)> {
-        let forks = self.clusters.iter().filter_map(|(id, cluster)| match cluster.origin {
-            Some(Origin::ForcedRecovery { original }) => Some((*id, original)),
-            _ => None,
-        });
-        forks.collect()
     }
 }
