@@ -37,9 +37,9 @@ use std::{
 use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
 use super::{
-    context::EventualContext,
+    context::{EventualContext, membership_state::Replicator},
     store::ProtocolStore,
-    types::{HANDSHAKE_TIMEOUT, membership::Replicator},
+    types::HANDSHAKE_TIMEOUT,
     wire::relay::{RelayRequest, RelayResponse, RelayedKind},
 };
 use crate::{

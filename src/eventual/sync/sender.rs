@@ -29,7 +29,7 @@ use super::peer_errors::PeerErrorLog;
 use crate::{
     error::{Error, ErrorCode},
     eventual::{
-        context::EventualContext,
+        context::{EventualContext, membership_state::Replicator},
         log::OperationLogEntry,
         membership::{handshake::HandshakeService, probe::PeerProber},
         protocol::{
@@ -39,7 +39,7 @@ use crate::{
         relay::RelayService,
         snapshots::compaction::SnapshotService,
         store::ProtocolStore,
-        types::{SyncDigest, digest::contains_op, membership::Replicator},
+        types::{SyncDigest, digest::contains_op},
         wire::{
             digest_base::{self, DigestBase},
             sync::{
