@@ -4,6 +4,7 @@ pub(super) mod digest;
 pub(super) mod hash_vote;
 pub(super) mod hlc;
 pub(super) mod membership;
+mod membership_id;
 pub(super) mod paxos;
 
 use std::time::Duration;

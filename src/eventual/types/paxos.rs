@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::membership::EventualMembership;
+use super::{membership::EventualMembership, membership_id::MembershipId};
 use crate::types::ids::{ClusterId, NodeId};
 
 /// A ballot number, `(round, proposer)`. Including the proposer's node ID makes it unique.
@@ -48,7 +48,7 @@ pub(crate) enum PaxosResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AcceptorState {
     /// The ID and members of the membership whose successor is being chosen.
-    instance: (u64, BTreeSet<NodeId>),
+    instance: (MembershipId, BTreeSet<NodeId>),
     promised: Ballot,
     accepted: Option<(Ballot, EventualMembership)>,
 }
