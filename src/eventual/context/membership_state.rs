@@ -52,12 +52,12 @@ pub(crate) struct EventualMembershipState<R: Runtime> {
     pub(crate) members: EventualMembership,
     /// When this node first saw a membership that excludes it.
     pub(crate) excluded_since: Option<R::Instant>,
-    /// Whether this node's forced recovery was overruled, so that it is sending its log to the
+    /// Whether this node's forced recovery was overridden, so that it is sending its log to the
     /// winning side and will then stop.
-    pub(crate) is_surrendering: bool,
+    pub(crate) is_handing_over: bool,
     /// A peer's membership that challenges this node's, to be examined in the next pass.
     pub(crate) challenger: Option<EventualMembership>,
-    /// Whether the challenger prevailed when it was last examined.
+    /// Whether the challenger overrode the recovery when it was last examined.
     pub(crate) is_yielding: bool,
     pub(crate) replicators: BTreeMap<NodeId, Arc<Replicator>>,
 }
@@ -68,7 +68,7 @@ impl<R: Runtime> EventualMembershipState<R> {
         Self {
             members,
             excluded_since: None,
-            is_surrendering: false,
+            is_handing_over: false,
             challenger: None,
             is_yielding: false,
             replicators: BTreeMap::new(),

@@ -200,8 +200,8 @@ impl<R: Runtime> SnapshotService<R> {
     async fn compact_once(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
         self.snapshot_if_due(history).await?;
 
-        let may_be_overruled =
-            self.ctx.membership().members.may_be_overruled(self.ctx.wall_clock.now_ms());
+        let may_be_overridden =
+            self.ctx.membership().members.may_be_overridden(self.ctx.wall_clock.now_ms());
         let final_prefix = self.snapshot_prefix()?;
 
         let compact_batch = || {
@@ -212,7 +212,7 @@ impl<R: Runtime> SnapshotService<R> {
                 // removed members may turn out to be alive and undo the recovery. The log is then
                 // needed to send them this node's writes, or to list the writes that are lost.
                 let must_retain = |log: &OperationLog| {
-                    may_be_overruled && log.bytes_since_purge() < self.ctx.config.log_keep_bytes
+                    may_be_overridden && log.bytes_since_purge() < self.ctx.config.log_keep_bytes
                 };
                 // Purge only after the last batch, because each purge rewrites the revocations.
                 if !has_more && let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
