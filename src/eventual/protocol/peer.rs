@@ -13,7 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
-    eventual::types::{HlcTimestamp, SyncDigest, digest::merge_into},
+    eventual::{
+        log::recovery::are_of_different_disks,
+        types::{HlcTimestamp, SyncDigest, digest::merge_into},
+    },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
     types::ids::{DiskId, NodeId},
@@ -93,6 +96,11 @@ impl PeerState {
     /// Returns whether a digest has arrived from this peer.
     pub(super) fn has_sent_digest(&self) -> bool {
         self.author != ReplicaId::default()
+    }
+
+    /// Returns whether a recent digest came from another disk than the one that `author` runs on.
+    pub(super) fn has_digest_from_other_disk(&self, author: ReplicaId) -> bool {
+        self.op_counts.keys().any(|sender| are_of_different_disks(*sender, author))
     }
 
     /// Returns whether this node has tried to contact the peer, successfully or not. A member that
