@@ -8,11 +8,17 @@ use std::io::IoSlice;
 use bytes::Bytes;
 use tokio::io::AsyncWrite;
 
-use super::stream::{self, BATCH_BYTES, StreamError};
+use super::{
+    shrink_timer::ShrinkTimer,
+    stream::{self, BATCH_BYTES, StreamError},
+};
 use crate::transport::wire::{self, Frame};
 
 /// Bodies of at least this size are not copied. For smaller ones, a slice costs more than a copy.
 const SHARED_BODY_BYTES_MIN: usize = 1 << 12;
+
+/// An idle connection may keep the buffers and queues that a batch of this size needs.
+const SMALL_BATCH_BYTES: usize = 1 << 10;
 
 /// Frames that have not been written yet.
 #[derive(Debug, Default)]
@@ -23,6 +29,7 @@ pub(super) struct FrameBatch {
     shared_bodies: Vec<(usize, Bytes)>,
     /// The total size of `shared_bodies`.
     shared_bytes: usize,
+    shrink_timer: ShrinkTimer,
 }
 
 impl FrameBatch {
@@ -54,11 +61,29 @@ impl FrameBatch {
         } else {
             stream::write_all(writer, &mut self.slices()).await?;
         }
+
+        if self.buffer.len() + self.shared_bytes > SMALL_BATCH_BYTES {
+            self.shrink_timer.restart();
+        }
         self.buffer.clear();
         self.buffer.shrink_to(BATCH_BYTES);
         self.shared_bodies.clear();
         self.shared_bytes = 0;
         Ok(())
+    }
+
+    /// Awaits `future` while the batch is empty. Once large batches have stopped, this frees the
+    /// batch's memory and returns `None`, so that the caller can shrink its queue too.
+    pub(super) async fn wait_or_shrink<F: Future + Send>(
+        &mut self,
+        future: F,
+    ) -> Option<F::Output> {
+        debug_assert!(self.is_empty(), "shrinking would lose frames");
+        let output = self.shrink_timer.unless_expired(future).await;
+        if output.is_none() {
+            *self = Self::default();
+        }
+        output
     }
 
     /// Interleaves the buffer with the shared bodies.
@@ -109,5 +134,20 @@ mod tests {
             assert_eq!(received, expected, "{sizes:?}");
             assert!(batch.is_empty());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_batch_frees_its_buffer() {
+        let mut batch = FrameBatch::default();
+        while !batch.is_full() {
+            let message = Message { kind: Kind::Reply, request: 5, body: vec![7; 100].into() };
+            batch.push(Frame { call_id: 1, remaining: Duration::ZERO, message });
+        }
+        batch.write_to(&mut tokio::io::sink()).await.unwrap();
+
+        assert_eq!(batch.wait_or_shrink(async {}).await, Some(()));
+        assert!(batch.buffer.capacity() >= BATCH_BYTES, "a busy connection keeps its buffer");
+        assert_eq!(batch.wait_or_shrink(std::future::pending::<()>()).await, None);
+        assert_eq!(batch.buffer.capacity(), 0);
     }
 }

@@ -308,10 +308,12 @@ where
             }
             continue;
         }
-        let wake =
-            TokioRuntime::timeout(target.idle_timeout, pending.request_queued.notified()).await;
-        if wake.is_err() && pending.is_idle() {
-            return None;
+
+        let wake = TokioRuntime::timeout(target.idle_timeout, pending.request_queued.notified());
+        match batch.wait_or_shrink(wake).await {
+            None => pending.shrink_to_fit(),
+            Some(Err(_elapsed)) if pending.is_idle() => return None,
+            Some(_) => {}
         }
     }
 }

@@ -272,6 +272,15 @@ impl PendingRequests {
         self.lock().is_idle()
     }
 
+    /// Frees the room that a burst of requests has left in the queues.
+    pub(super) fn shrink_to_fit(&self) {
+        let PendingRequestsState { unmetered, metered, .. } = &mut *self.lock();
+        for calls in [unmetered, metered] {
+            calls.queued.shrink_to_fit();
+            calls.sent.shrink_to_fit();
+        }
+    }
+
     /// Encodes queued requests into `batch` until it is full, and marks them as sent.
     pub(super) fn drain(&self, batch: &mut FrameBatch) {
         let mut state = self.lock();

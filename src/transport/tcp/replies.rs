@@ -88,7 +88,10 @@ where
     let mut charges = Vec::new();
     loop {
         let Some((first, charge)) = replies.pop() else {
-            replies.added.notified().await;
+            if batch.wait_or_shrink(replies.added.notified()).await.is_none() {
+                replies.lock().shrink_to_fit();
+                charges.shrink_to_fit();
+            }
             continue;
         };
 
@@ -116,5 +119,29 @@ where
         // Release the slots of the replies just written.
         held_slots = None;
         charges.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{runtime::AsyncRuntime, transport::Kind};
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connection_frees_the_queue_of_a_burst() {
+        let replies = ReplyQueue::new(None);
+        let all_slots = Arc::new(Semaphore::new(SLOTS_PER_CONNECTION as usize));
+        for call_id in 0..SLOTS_PER_CONNECTION.into() {
+            let message = Message { kind: Kind::Reply, request: 1, body: vec![7; 100].into() };
+            let slots = all_slots.clone().try_acquire_owned().unwrap();
+            replies.push(QueuedReply { call_id, message, slots });
+        }
+
+        let mut writer = tokio::io::sink();
+        let writing = write_replies(&replies, &all_slots, &mut writer);
+        TokioRuntime::timeout(Duration::from_secs(2), writing).await.unwrap_err();
+
+        assert_eq!(all_slots.available_permits(), SLOTS_PER_CONNECTION as usize);
+        assert_eq!(replies.lock().capacity(), 0);
     }
 }

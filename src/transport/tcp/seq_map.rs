@@ -71,6 +71,10 @@ impl<T> SeqMap<T> {
         debug_assert_eq!(self.slots.is_empty(), self.len == 0, "the first slot is live");
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.slots.shrink_to_fit();
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.slots.iter().filter_map(|(key, value)| Some((*key, value.as_ref()?)))
     }

@@ -3,7 +3,7 @@
 //! [`FrameReader::fill`] is cancellation-safe. A write fails after making no progress for
 //! [`WRITE_STALL_TIMEOUT`], so a peer that stops reading cannot pin resources. The read buffer is
 //! sized by the bytes that have actually arrived, so a peer cannot allocate memory by declaring a
-//! length.
+//! length. It shrinks again once large frames have stopped.
 
 use std::{
     io::{self, IoSlice},
@@ -13,6 +13,7 @@ use std::{
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::shrink_timer::ShrinkTimer;
 use crate::{
     error::{CodedError, ErrorCode},
     runtime::{AsyncRuntime, TokioRuntime},
@@ -93,13 +94,20 @@ pub(super) struct FrameReader<R> {
     buffer: BytesMut,
     /// The size of the largest recent frame body. It decays with each smaller frame.
     recent_body_bytes: usize,
+    shrink_timer: ShrinkTimer,
     /// Longest frame accepted.
     pub(super) frame_bytes_max: usize,
 }
 
-impl<R: AsyncRead + Unpin> FrameReader<R> {
+impl<R: AsyncRead + Unpin + Send> FrameReader<R> {
     pub(super) fn new(inner: R, limit: usize) -> Self {
-        Self { inner, buffer: BytesMut::new(), recent_body_bytes: 0, frame_bytes_max: limit }
+        Self {
+            inner,
+            buffer: BytesMut::new(),
+            recent_body_bytes: 0,
+            shrink_timer: ShrinkTimer::default(),
+            frame_bytes_max: limit,
+        }
     }
 
     /// The next frame if it has arrived already.
@@ -108,6 +116,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if let Some(Frame { message, .. }) = &frame {
             let decayed = self.recent_body_bytes - self.recent_body_bytes / 4;
             self.recent_body_bytes = decayed.max(message.body.len());
+            if FRAMES_PER_BUFFER * message.body.len() > READ_BYTES {
+                self.shrink_timer.restart();
+            }
         }
         Ok(frame)
     }
@@ -130,15 +141,31 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads more bytes into the buffer.
     pub(super) async fn fill(&mut self) -> Result<(), StreamError> {
-        let additional = bytes_to_reserve(&self.buffer, self.recent_body_bytes);
-        self.buffer.reserve(additional.min(self.frame_bytes_max));
-        let count = match self.inner.read_buf(&mut self.buffer).await {
+        let read = loop {
+            let additional = bytes_to_reserve(&self.buffer, self.recent_body_bytes);
+            self.buffer.reserve(additional.min(self.frame_bytes_max));
+            match self.shrink_timer.unless_expired(self.inner.read_buf(&mut self.buffer)).await {
+                Some(read) => break read,
+                None => self.shrink(),
+            }
+        };
+
+        let count = match read {
             // The peer closed a TLS stream without `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
             read => read?,
         };
         metric::PEER_BYTES.add_labelled(&[("direction", "in")], count as u64);
         if count == 0 { Err(StreamError::Closed) } else { Ok(()) }
+    }
+
+    /// Replaces the buffer, whose allocation may be far larger than its capacity shows.
+    fn shrink(&mut self) {
+        // `BytesMut::from` would make the size of a partial frame the minimum for later buffers.
+        let mut buffer = BytesMut::new();
+        buffer.extend_from_slice(&self.buffer);
+        self.buffer = buffer;
+        self.recent_body_bytes = 0;
     }
 
     /// Waits for the next frame.
@@ -229,5 +256,38 @@ mod tests {
         }
         assert!(frames.iter().all(|read| *read == frame));
         assert!(reads < FRAMES / 5, "{reads} reads");
+    }
+
+    /// Small frames, such as the renewals of a long poll, must not keep the large buffer alive.
+    #[tokio::test(start_paused = true)]
+    async fn reader_frees_its_buffer_once_large_frames_have_stopped() {
+        for (body_bytes, small_frames) in [(600_000, 0), (600_000, 20), (4_000, 0)] {
+            let (mut writer, input) = tokio::io::duplex(1 << 20);
+            let mut reader = FrameReader::new(input, FRAME_BYTES_MAX);
+            let mut exchange = async |body_bytes, silence| {
+                let body = vec![7; body_bytes].into();
+                let message = Message { kind: Kind::Propose, request: 1, body };
+                let frame = Frame { call_id: 1, remaining: Duration::ZERO, message };
+                let mut bytes = Vec::new();
+                wire::write_frame(&frame, &mut bytes);
+
+                // The silence falls in the middle of the frame, whose start must survive.
+                writer.write_all(&bytes[..10]).await.unwrap();
+                assert!(TokioRuntime::timeout(silence, reader.next()).await.is_err());
+                writer.write_all(&bytes[10..]).await.unwrap();
+                assert_eq!(reader.next().await.unwrap(), frame);
+            };
+
+            for _ in 0..4 {
+                exchange(body_bytes, Duration::from_millis(1)).await;
+            }
+            for _ in 0..small_frames {
+                exchange(8, Duration::from_millis(10)).await;
+            }
+            if small_frames == 0 {
+                exchange(8, Duration::from_secs(2)).await;
+            }
+            assert!(!reader.buffer.try_reclaim(20 << 10), "{body_bytes}, {small_frames}");
+        }
     }
 }
