@@ -23,7 +23,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[tokio::test]
-async fn only_a_verified_backup_of_the_same_cluster_prunes() {
+async fn rotation_keeps_the_newest_verified_backups_of_each_cluster() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("backups");
     let mut cluster = Cluster::start(3).await;
@@ -32,17 +32,51 @@ async fn only_a_verified_backup_of_the_same_cluster_prunes() {
     cluster.stop(1, 2).await;
     let third = saved_file(back_up(&cluster, &dir, "2"));
     sixbells::storage::Backup::stage(&third, root.path().join("restored")).unwrap();
-    let mut expected = BTreeSet::from([second, third]);
+    let mut expected = BTreeSet::from([second.clone(), third]);
     assert_eq!(files(&dir), expected);
 
     // The last node still reports the cluster ID, but cannot serve a backup.
     cluster.stop(2, 0).await;
+    assert_exit(back_up(&cluster, &dir, "2"), 3);
+    assert_eq!(files(&dir), expected);
+
+    // A lower count makes room before the download.
     assert_exit(back_up(&cluster, &dir, "1"), 3);
+    expected.remove(&second);
     assert_eq!(files(&dir), expected);
 
     let successor = Cluster::start(1).await;
     expected.insert(saved_file(back_up(&successor, &dir, "1")));
     assert_eq!(files(&dir), expected);
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread")]
+async fn full_volume_gets_room_and_costs_only_one_member_a_snapshot() {
+    use std::{fs::File, process::Command, time::SystemTime};
+
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(3).await;
+    saved_file(back_up(&cluster, dir.path(), "9"));
+    let newest = saved_file(back_up(&cluster, dir.path(), "9"));
+    let killed = File::create(newest.with_extension("backup.partial")).unwrap();
+    killed.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+    cluster.nodes[&1].handle().write(()).await.unwrap();
+    let snapshots = || cluster.nodes.values().map(|node| node.status().snapshot);
+    let before = Vec::from_iter(snapshots());
+
+    // With this limit, files can be created and deleted, but not written.
+    let script = r#"trap '' XFSZ; ulimit -f 0; exec "$0" backup --keep 1 --at "$1" --dir "$2""#;
+    let at = Vec::from_iter(cluster.addrs.values().cloned()).join(",");
+    let mut command = Command::new("sh");
+    command.args(["-c", script, env!("CARGO_BIN_EXE_sixbells"), &at]).arg(dir.path());
+    let output = command.output().unwrap();
+
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && text.contains("was not written"), "{text}");
+    assert!(snapshots().zip(before).filter(|(after, before)| after != before).count() <= 1);
+    assert_eq!(files(dir.path()), [newest].into());
 }
 
 #[tokio::test]
