@@ -21,6 +21,10 @@ const WAIT: &str = "Waits for the command's turn, but at most this long, as in `
 const TURN: &str = "Waits for the command's turn, but at most this long, as in `30s`. If its turn \
     has not come, the command does not run, and the status is 204. Cannot be combined with `wait`.";
 
+const TURN_WITHOUT_RESULT: &str = "Use `wait` instead. If the turn does not come in time, the \
+    command does not run, and the status is 204. This method has no result, so a generated client \
+    may return the same value as if the command had run.";
+
 const NO_TURN: &str = "The limit in `turn` has passed, and this attempt did not run. To keep \
     waiting, resend the command with the same key.";
 
@@ -41,7 +45,8 @@ pub(super) fn document<S: StateMachine>(api: &Api<S>) -> Value {
             let method = commands.method(served.variant);
             let mut command = operation(&mut components, name, method, served.note(S::__COMMANDS));
             command["tags"] = json!(["commands"]);
-            command["parameters"] = command_parameters(served.can_wait());
+            let (result, _) = components.outcomes(method);
+            command["parameters"] = command_parameters(served.can_wait(), &result);
             command["requestBody"] = request_body(&mut components, method);
             if served.can_wait() {
                 command["responses"]["204"] = json!({ "description": NO_TURN });
@@ -113,7 +118,8 @@ fn operation(
     json!({ "operationId": name, "description": docs.join("\n"), "responses": responses })
 }
 
-fn command_parameters(can_wait: bool) -> Value {
+/// `result` is the schema of the method's result.
+fn command_parameters(can_wait: bool, result: &Value) -> Value {
     let text = json!({ "type": "string", "minLength": 1 });
     let key =
         json!({ "name": "Idempotency-Key", "in": "header", "description": KEY, "schema": text });
@@ -122,7 +128,11 @@ fn command_parameters(can_wait: bool) -> Value {
     }
     let limit = json!({ "type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h)$" });
     let wait = json!({ "name": "wait", "in": "query", "description": WAIT, "schema": limit });
-    let turn = json!({ "name": "turn", "in": "query", "description": TURN, "schema": limit });
+    let mut turn = json!({ "name": "turn", "in": "query", "description": TURN, "schema": limit });
+    if result["type"] == "null" {
+        turn["description"] = json!(TURN_WITHOUT_RESULT);
+        turn["deprecated"] = json!(true);
+    }
     json!([key, wait, turn])
 }
 

@@ -219,6 +219,20 @@ def a_generated_client_survives_the_leader(nodes: "list[subprocess.Popen[bytes]]
     client = manual["Client"](f"http://{HTTP[0]}/api")
     response = importlib.import_module("queue_client.api.queries.peek").sync_detailed(client=client)
     assert (response.status_code, response.parsed) == (200, None)
+
+    # The queue is empty, so the manual's helper gets a 204, and must resend until a job arrives.
+    statuses: list[int] = []
+
+    def put_after_204(response: Any) -> None:
+        statuses.append(response.status_code)
+        if statuses == [204]:
+            manual["write"]([client], manual["put"], manual["PutBody"](work="late"))
+
+    waiter = manual["Client"](f"http://{HTTP[0]}/api", httpx_args={"event_hooks": {"response": [put_after_204]}})
+    body = manual["TakeBody"](lease=manual["Duration"](secs=300, nanos=0))
+    job = manual["write"]([waiter], manual["take"], body, turn="1s")
+    assert statuses[0] == 204 and job.work == "late", statuses
+    assert manual["write"]([client], manual["finish"], manual["FinishBody"](id=job.id, attempt=job.attempt))
     print(f"a generated client ran {len(jobs)} jobs across a leader kill")
 
 

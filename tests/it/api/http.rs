@@ -404,6 +404,45 @@ async fn openapi_offers_turn_wherever_it_offers_wait() {
     assert_eq!(plain["responses"].get("204"), None);
 }
 
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Slot(bool);
+
+#[sixbells::state_machine]
+impl Slot {
+    #[waits_for(is_free)]
+    pub(crate) fn fill(&mut self) {
+        self.0 = true;
+    }
+
+    #[waits_for(is_free)]
+    pub(crate) fn try_fill(&mut self) -> Result<(), String> {
+        if self.swap() { Err("full".into()) } else { Ok(()) }
+    }
+
+    #[waits_for(is_free)]
+    pub(crate) fn swap(&mut self) -> bool {
+        std::mem::replace(&mut self.0, true)
+    }
+
+    pub(crate) fn is_free(&self) -> bool {
+        !self.0
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn openapi_deprecates_turn_where_no_turn_looks_like_success() {
+    let node = Node::<Slot>::in_memory().await.unwrap();
+    let api = Api::new(node.handle(), ["fill", "try_fill", "swap"]).unwrap();
+    let paths = &get_json(&api, "/openapi.json").await["paths"];
+
+    for (path, is_deprecated) in [("/fill", true), ("/try_fill", true), ("/swap", false)] {
+        let parameters = &paths[path]["post"]["parameters"];
+        assert_eq!(parameters[1].get("deprecated"), None);
+        assert_eq!(parameters[2]["deprecated"] == true, is_deprecated, "{path}");
+        assert_eq!(parameters[2].to_string().contains("Use `wait`"), is_deprecated, "{path}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_caller_has_its_own_idempotency_keys() {
     let (_cluster, api) = start().await;
