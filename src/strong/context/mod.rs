@@ -12,7 +12,6 @@ pub(super) mod redirect;
 pub(super) mod replica;
 
 use std::{
-    collections::BTreeSet,
     pin::pin,
     sync::{
         Arc, OnceLock, Weak,
@@ -37,6 +36,7 @@ use super::{
         compaction::Compaction,
         leader_silence::LeaderSilence,
         proposal_queue::WriteResult,
+        stale_entries::StaleEntries,
         stats::{
             NodeStats,
             apply_progress::{ApplyLag, LogIndexes},
@@ -55,7 +55,7 @@ use crate::{
     storage::{ClusterMeta, Disk, Identity, LogStore},
     telemetry::metric::NodeMetrics,
     transport::{Peer, peer_versions::PeerVersions},
-    why::warnings::{WarningKind, Warnings},
+    why::warnings::Warnings,
 };
 
 /// The state and handles that all components share.
@@ -82,6 +82,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) liveness: Arc<LeaderLiveness<R>>,
     pub(super) leader_changes: LeaderChanges<R>,
     pub(super) leader_silence: Arc<LeaderSilence>,
+    pub(super) stale_entries: Arc<StaleEntries>,
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) uptime: Uptime<R::Instant>,
     pub(super) stats: Arc<NodeStats<R>>,
@@ -107,21 +108,6 @@ pub(crate) struct NodeContext<R: Runtime> {
 }
 
 impl<R: Runtime> NodeContext<R> {
-    /// Raises or clears the warning about the trials that are still stuck.
-    pub(crate) fn update_stuck_trial_warning(&self) {
-        let calls = self.stats.stuck_trials.calls();
-        let methods: BTreeSet<_> =
-            calls.iter().map(|call| call.method.unwrap_or("apply")).collect();
-        let text = (!methods.is_empty()).then(|| {
-            format!(
-                "a call of `{}` on node {} has outlasted `request_timeout`, and is still running",
-                Vec::from_iter(methods).join("` and of `"),
-                self.identity.node
-            )
-        });
-        self.warnings.set_without_logging(WarningKind::StuckTrial, text);
-    }
-
     pub(super) fn seeds(&self) -> &[Peer] {
         self.seeds.get().map_or(&[], Vec::as_slice)
     }

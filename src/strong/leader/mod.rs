@@ -19,7 +19,8 @@ use std::sync::{Arc, OnceLock};
 use self::{clock_sync::ClockSync, task_gate::LeaderTaskGate};
 use super::{
     addresses::tracker::AddressTracker, context::NodeContext, probe::Prober,
-    read_index::barrier::ReadBarrier, shared::proposal_queue::ProposalQueue, upgrade::VersionGate,
+    read_index::barrier::ReadBarrier, shared::proposal_queue::ProposalQueue, trial::StuckTrials,
+    upgrade::VersionGate,
 };
 use crate::runtime::Runtime;
 
@@ -32,6 +33,7 @@ pub(crate) struct LeaderService<R: Runtime> {
     version_gate: Arc<VersionGate<R>>,
     addresses: Arc<AddressTracker<R>>,
     proposals: Arc<ProposalQueue>,
+    stuck_trials: Arc<StuckTrials>,
     task_gate: LeaderTaskGate,
     /// Admin operations hold this for reading. A transfer to the preferred leader takes it for
     /// writing, so that it never interrupts one.
@@ -41,6 +43,7 @@ pub(crate) struct LeaderService<R: Runtime> {
 }
 
 impl<R: Runtime> LeaderService<R> {
+    #[expect(clippy::too_many_arguments, reason = "a component receives each of its dependencies")]
     pub(super) fn new(
         ctx: &Arc<NodeContext<R>>,
         barrier: &Arc<ReadBarrier<R>>,
@@ -49,6 +52,7 @@ impl<R: Runtime> LeaderService<R> {
         version_gate: &Arc<VersionGate<R>>,
         addresses: &Arc<AddressTracker<R>>,
         proposals: &Arc<ProposalQueue>,
+        stuck_trials: &Arc<StuckTrials>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
@@ -58,6 +62,7 @@ impl<R: Runtime> LeaderService<R> {
             version_gate: version_gate.clone(),
             addresses: addresses.clone(),
             proposals: proposals.clone(),
+            stuck_trials: stuck_trials.clone(),
             task_gate: LeaderTaskGate::default(),
             admin_op_lock: tokio::sync::RwLock::default(),
             preferred_leader: OnceLock::default(),

@@ -144,7 +144,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let previous_time = self.state.cluster_time();
         let is_stale = previous_time.is_some()
             && matches!(&payload, EntryPayload::Normal(batch) if batch.time().is_none());
-        self.shared.stats.stale_entries.record(id.index, is_stale, || self.shared.uptime.now_us());
+        self.shared.stale_entries.record(id.index, is_stale, || self.shared.uptime.now_us());
 
         // The closure runs after the entry, while the state is still locked.
         let result = self.state.apply(id, payload, |applier, outcomes, timing| {

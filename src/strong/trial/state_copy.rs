@@ -7,6 +7,7 @@ use std::sync::{
 
 use openraft::EntryPayload;
 
+use super::stuck_trials::Call;
 use crate::{
     command::{applier::DueCheck, batch::ProposalBatch},
     error::panic::{PanickedCommand, payload_command, payload_message},
@@ -18,10 +19,7 @@ use crate::{
     runtime::{Runtime, panics::catch_unwind, test_hooks::trial_replay::as_trial_replay},
     strong::{
         raft::state::{ReplicatedState, SharedState},
-        shared::{
-            proposal_queue::BatchResult,
-            stats::{apply_progress::RunningCall, stuck_trials::Call},
-        },
+        shared::{proposal_queue::BatchResult, stats::apply_progress::RunningCall},
     },
     types::{ids::LogId, text::printable, time::Time},
 };

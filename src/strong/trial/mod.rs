@@ -21,18 +21,22 @@
 mod recent_panics;
 mod run;
 mod state_copy;
+mod step;
+mod stuck_trials;
 mod timer_pause;
 
-use std::{collections::BTreeSet, mem, pin::pin, time::Duration};
+use std::{collections::BTreeSet, mem, pin::pin, sync::Arc, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-pub(super) use self::state_copy::Prediction;
 use self::{
     recent_panics::RecentPanics,
-    state_copy::{Culprit, Fault, StateCopy, Verdict},
+    state_copy::{Fault, StateCopy},
+    step::{Attempt, Remedy, Step, next_step},
+    stuck_trials::Call,
     timer_pause::TimerPause,
 };
+pub(super) use self::{state_copy::Prediction, stuck_trials::StuckTrials};
 #[cfg(any(test, feature = "plant"))]
 use crate::runtime::test_hooks::apply_cost::{copy_cost, simulate_call};
 use crate::{
@@ -46,10 +50,7 @@ use crate::{
     runtime::{Runtime, watchdog::run_user_code},
     strong::{
         context::NodeContext,
-        shared::{
-            proposal_queue::{InflightBatch, ProposalQueue},
-            stats::stuck_trials::Call,
-        },
+        shared::proposal_queue::{InflightBatch, ProposalQueue},
     },
     telemetry::metric,
     types::{ids::Term, time::Time},
@@ -73,6 +74,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Trial<'a, R: Runtime> {
     ctx: &'a NodeContext<R>,
     proposals: &'a ProposalQueue,
+    stuck_trials: &'a Arc<StuckTrials>,
     copy: Option<StateCopy<R>>,
     /// The uptime from which a copy that has failed may be repeated.
     retry_copy_at: Duration,
@@ -81,10 +83,15 @@ pub(super) struct Trial<'a, R: Runtime> {
 }
 
 impl<'a, R: Runtime> Trial<'a, R> {
-    pub(super) fn new(ctx: &'a NodeContext<R>, proposals: &'a ProposalQueue) -> Self {
+    pub(super) fn new(
+        ctx: &'a NodeContext<R>,
+        proposals: &'a ProposalQueue,
+        stuck_trials: &'a Arc<StuckTrials>,
+    ) -> Self {
         Self {
             ctx,
             proposals,
+            stuck_trials,
             copy: None,
             retry_copy_at: Duration::ZERO,
             timer_pause: None,
@@ -117,67 +124,80 @@ impl<'a, R: Runtime> Trial<'a, R> {
         }
 
         // A `due` that hangs after a whole entry has no culprit to refuse, so allow only one.
-        let is_due_stuck = self.ctx.stats.stuck_trials.calls().contains(&run::DUE);
+        let is_due_stuck = self.stuck_trials.calls().contains(&run::DUE);
         let mut due_check =
             if is_due_stuck { DueCheck::AfterEachCommand } else { DueCheck::AfterEntry };
 
-        while let Some(copy) = &mut self.copy {
-            let term = copy.last.term;
-            if !entry.restrict_to_term(term) {
-                return Err(self.ctx.not_leader_error());
-            }
+        loop {
+            self.remove_known_failures(entry, time, version)?;
+            let Some(mut copy) = self.copy.take() else { break };
             copy.set_due_check(due_check);
+            let term = copy.last.term;
 
-            // Every entry calls `due`, so no refusal of a command would keep another thread from hanging.
-            let stuck = self.ctx.stats.stuck_trials.calls();
-            if run::DUE.is_method_stuck(&stuck) {
-                return Err(due_error());
-            }
-            if copy.tick_at(*time).is_some_and(|tick| !self.may_try_tick(tick, &stuck, term)) {
-                self.remove_timestamp(entry, time)?;
-            }
-            self.refuse_suspended(entry, &stuck, version);
-
-            let Some(copy) = self.copy.take() else { break };
             let started = self.uptime();
-            let verdict = run::run(self.ctx, copy, entry, *time, version).await;
+            let verdict = run::run(self.ctx, self.stuck_trials, copy, entry, *time, version).await;
             let trial_time = self.uptime() - started;
-            match verdict {
-                Verdict::Passed(copy) => return Ok(Some(self.on_passed(copy, *time))),
-                Verdict::Inconclusive => break,
-                _ => {}
-            }
+
+            let attempt = Attempt { has_timestamp: time.is_some(), due_check };
+            let remedy = match next_step(verdict, attempt) {
+                Step::Append(copy) => return Ok(Some(self.on_passed(copy, *time))),
+                Step::AppendUntried => break,
+                Step::Repeat(remedy) => remedy,
+            };
 
             // A table also panics if its file is unreadable, which is not the application's fault.
             if let Some(reason) = self.ctx.state.checkpointer.fatal_error() {
                 return Err(self.stop(reason));
             }
-            self.report(&verdict);
+            self.report(&remedy);
             let copy_time = self.make_copy(entry).await?;
 
-            match verdict {
-                Verdict::Failed(Culprit::Command(command), fault) => {
+            match remedy {
+                Remedy::RefuseCommand(command, fault) => {
                     self.refuse_culprit(entry, command, &fault, trial_time + copy_time, version);
                 }
-                Verdict::ReadStaleTime(positions) => {
+                Remedy::RefuseTimeReaders(positions) => {
                     self.refuse_time_readers(entry, &positions, copy_time, version)?;
                 }
-                Verdict::Failed(Culprit::Tick, fault) if time.is_some() => {
+                Remedy::PauseTimers(fault) => {
                     let pause = TimerPause::new(term, fault, self.retry_at(copy_time), trial_time);
                     self.timer_pause = Some(pause);
                     self.remove_timestamp(entry, time)?;
                 }
-                // `due` may be slow, so only a second trial calls it after each command.
-                Verdict::Failed(Culprit::Due, _)
-                    if due_check == DueCheck::AfterEntry && self.has_copy() =>
-                {
+                Remedy::FindCulpritOfDue if self.has_copy() => {
                     due_check = DueCheck::AfterEachCommand;
                 }
-                _ => return Err(due_error()),
+                Remedy::FindCulpritOfDue | Remedy::RejectEntry => return Err(due_error()),
             }
         }
 
         self.pass_untried(entry, time).map(|()| None)
+    }
+
+    /// Restricts `entry` to the term of the copy, if there is one, and removes the calls that earlier
+    /// trials have ruled out.
+    fn remove_known_failures(
+        &mut self,
+        entry: &mut InflightBatch,
+        time: &mut Option<Time>,
+        version: ClusterVersion,
+    ) -> Result<(), Error> {
+        let Some(copy) = &self.copy else { return Ok(()) };
+        let term = copy.last.term;
+        if !entry.restrict_to_term(term) {
+            return Err(self.ctx.not_leader_error());
+        }
+
+        // Every entry calls `due`, so no refusal of a command would keep another thread from hanging.
+        let stuck = self.stuck_trials.calls();
+        if run::DUE.is_method_stuck(&stuck) {
+            return Err(due_error());
+        }
+        if copy.tick_at(*time).is_some_and(|tick| !self.may_try_tick(tick, &stuck, term)) {
+            self.remove_timestamp(entry, time)?;
+        }
+        self.refuse_suspended(entry, &stuck, version);
+        Ok(())
     }
 
     fn on_passed(&mut self, copy: StateCopy<R>, time: Option<Time>) -> Prediction {
@@ -245,7 +265,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
     ) -> Result<(), Error> {
         *time = None;
         // Writes that are admitted from now on may be the first to get a timestamp again.
-        self.ctx.stats.stale_entries.expect_one(self.ctx.uptime.now_us());
+        self.ctx.stale_entries.expect_one(self.ctx.uptime.now_us());
         if let Some(pause) = &self.timer_pause {
             pause.warn(self.ctx);
         }
@@ -426,18 +446,19 @@ impl<'a, R: Runtime> Trial<'a, R> {
         entry.commands().map(|(offset, command)| (offset, run::call_of(machine, command))).collect()
     }
 
-    fn report(&mut self, verdict: &Verdict<R>) {
-        let Verdict::Failed(culprit, Fault::Panicked(message)) = verdict else { return };
-        match culprit {
-            Culprit::Command(command) => self.report_command(*command, message),
-            Culprit::Tick
+    fn report(&mut self, remedy: &Remedy) {
+        match remedy {
+            Remedy::RefuseCommand(command, Fault::Panicked(message)) => {
+                self.report_command(*command, message);
+            }
+            Remedy::PauseTimers(Fault::Panicked(message))
                 if self.recent_panics.should_log(Some("tick"), message, self.uptime()) =>
             {
                 run_user_code(|| {
                     tracing::error!("`tick` or `due` panicked, so timers are paused: {message}");
                 });
             }
-            Culprit::Tick | Culprit::Due => {}
+            _ => {}
         }
     }
 

@@ -3,7 +3,7 @@
 //! A trial has two limits:
 //!
 //! - If one call outlasts `Config::request_timeout`, that call fails as
-//!   [stuck](crate::strong::shared::stats::stuck_trials).
+//!   [stuck](super::stuck_trials).
 //! - If the entry outlasts half of that time, the trial skips the remaining commands, and no-ops
 //!   replace them. A leader that alone is slow thus gets to log an entry, on which a follower can
 //!   overtake it. The first command, and a batch that has begun, are always tried to their end.
@@ -12,7 +12,10 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 
-use super::state_copy::{Culprit, Fault, StateCopy, Verdict};
+use super::{
+    state_copy::{Culprit, Fault, StateCopy, Verdict},
+    stuck_trials::{Call, StuckTrial, StuckTrials},
+};
 use crate::{
     command::{
         batch::{ProposalBatch, offset_in_entry, position},
@@ -25,11 +28,7 @@ use crate::{
         context::NodeContext,
         shared::{
             proposal_queue::{InflightBatch, is_command},
-            stats::{
-                NodeStats,
-                apply_progress::RunningCall,
-                stuck_trials::{Call, StuckTrial},
-            },
+            stats::apply_progress::RunningCall,
         },
     },
     types::{
@@ -47,6 +46,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run<R: Runtime>(
     ctx: &NodeContext<R>,
+    stuck_trials: &Arc<StuckTrials>,
     copy: StateCopy<R>,
     entry: &mut InflightBatch,
     time: Option<Time>,
@@ -54,7 +54,7 @@ pub(super) async fn run<R: Runtime>(
 ) -> Verdict<R> {
     let index = copy.last.index + 1;
     let batch = entry.encode(time);
-    let mut trial = RunningTrial::new(ctx, &copy, batch.clone());
+    let mut trial = RunningTrial::new(ctx, stuck_trials, &copy, batch.clone());
     let started = trial.position_since;
     let lease = Arc::downgrade(&copy.lease);
     let mut thread = Box::pin(apply(ctx.identity.node, copy, batch, trial.call.clone()));
@@ -97,7 +97,7 @@ fn report_stuck_trial<R: Runtime>(
 ) {
     let had_raised_limit = R::Instant::now() - trial.position_since >= 2 * trial.timeout;
     let call = trial.call.clone();
-    ctx.update_stuck_trial_warning();
+    trial.stuck_trials.update_warning(ctx);
     let warning = ctx.warnings.message(WarningKind::StuckTrial);
     ctx.spawner.spawn(async move {
         if let Some(warning) = &warning {
@@ -127,11 +127,16 @@ struct RunningTrial<R: Runtime> {
     term: Term,
     timeout: Duration,
     machine: MachineVtable,
-    stats: Arc<NodeStats<R>>,
+    stuck_trials: Arc<StuckTrials>,
 }
 
 impl<R: Runtime> RunningTrial<R> {
-    fn new(ctx: &NodeContext<R>, copy: &StateCopy<R>, batch: ProposalBatch) -> Self {
+    fn new(
+        ctx: &NodeContext<R>,
+        stuck_trials: &Arc<StuckTrials>,
+        copy: &StateCopy<R>,
+        batch: ProposalBatch,
+    ) -> Self {
         Self {
             tick: copy.tick_at(batch.time()),
             term: copy.last.term,
@@ -141,7 +146,7 @@ impl<R: Runtime> RunningTrial<R> {
             batch,
             timeout: ctx.config.request_timeout,
             machine: ctx.machine,
-            stats: ctx.stats.clone(),
+            stuck_trials: stuck_trials.clone(),
         }
     }
 
@@ -158,13 +163,13 @@ impl<R: Runtime> RunningTrial<R> {
             return None;
         }
         let (culprit, call) = self.running_call();
-        let limit = self.stats.stuck_trials.limit(call, self.timeout);
+        let limit = self.stuck_trials.limit(call, self.timeout);
         if elapsed < limit {
             return None;
         }
 
         let stuck = StuckTrial { call, limit, thread: Arc::downgrade(&self.call) };
-        self.stats.stuck_trials.record(stuck, self.term);
+        self.stuck_trials.record(stuck, self.term);
         Some(culprit)
     }
 

@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use crate::{command::applier::TrialRefusal, strong::shared::stats::stuck_trials::Method};
+use super::stuck_trials::Method;
+use crate::command::applier::TrialRefusal;
 
 /// The debt and the suspension are measured in copies, but in no shorter ones than this.
 const COPY_TIME_MIN: Duration = Duration::from_millis(500);

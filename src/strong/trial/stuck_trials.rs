@@ -4,36 +4,44 @@
 //! while it runs, and so is any method that has [`THREADS_PER_METHOD_MAX`] of them. A thread that
 //! ends shows that its call was only slow, and raises the [time limit](StuckTrials::limit).
 
-use std::{collections::BTreeMap, sync::Weak, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Weak,
+    time::Duration,
+};
 
-use super::apply_progress::RunningCall;
 use crate::{
     command::applier::TrialRefusal,
-    runtime::sync::{Mutex, MutexGuard},
+    runtime::{
+        Runtime,
+        sync::{Mutex, MutexGuard},
+    },
+    strong::{context::NodeContext, shared::stats::apply_progress::RunningCall},
     types::ids::Term,
+    why::warnings::WarningKind,
 };
 
 /// With two, one bad input does not suspend its method.
 const THREADS_PER_METHOD_MAX: usize = 2;
 
 /// `tick`, `due`, or a variant of the command type. `None` if that type is not an enum.
-pub(crate) type Method = Option<&'static str>;
+pub(super) type Method = Option<&'static str>;
 
 /// A call into the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Call {
-    pub(crate) method: Method,
+pub(super) struct Call {
+    pub(super) method: Method,
     /// Tells the calls of one method apart.
-    pub(crate) input: u64,
+    pub(super) input: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct StuckTrial {
-    pub(crate) call: Call,
+pub(super) struct StuckTrial {
+    pub(super) call: Call,
     /// The time limit that the call has outlasted.
-    pub(crate) limit: Duration,
+    pub(super) limit: Duration,
     /// A value that is dropped when the thread ends.
-    pub(crate) thread: Weak<RunningCall>,
+    pub(super) thread: Weak<RunningCall>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +56,7 @@ struct Inner {
 }
 
 impl StuckTrials {
-    pub(crate) fn record(&self, trial: StuckTrial, term: Term) {
+    pub(super) fn record(&self, trial: StuckTrial, term: Term) {
         let mut inner = self.lock();
         inner.running.push(trial);
         inner.last_term = inner.last_term.max(Some(term));
@@ -58,7 +66,7 @@ impl StuckTrials {
     ///
     /// The limit doubles with each retry of one slow call. For the other calls of its method, it doubles
     /// only once, so that a node that is blocked again and again still hands over quickly.
-    pub(crate) fn limit(&self, call: Call, request_timeout: Duration) -> Duration {
+    pub(super) fn limit(&self, call: Call, request_timeout: Duration) -> Duration {
         match self.lock().ended.get(&call.method) {
             Some(ended) if ended.call == call => 2 * ended.limit,
             Some(_) => 2 * request_timeout,
@@ -72,8 +80,23 @@ impl StuckTrials {
     }
 
     /// The calls that are still running.
-    pub(crate) fn calls(&self) -> Vec<Call> {
+    pub(super) fn calls(&self) -> Vec<Call> {
         self.lock().running.iter().map(|trial| trial.call).collect()
+    }
+
+    /// Raises or clears the warning about the calls that are still running.
+    pub(crate) fn update_warning<R: Runtime>(&self, ctx: &NodeContext<R>) {
+        let calls = self.calls();
+        let methods: BTreeSet<_> =
+            calls.iter().map(|call| call.method.unwrap_or("apply")).collect();
+        let text = (!methods.is_empty()).then(|| {
+            format!(
+                "a call of `{}` on node {} has outlasted `request_timeout`, and is still running",
+                Vec::from_iter(methods).join("` and of `"),
+                ctx.identity.node
+            )
+        });
+        ctx.warnings.set_without_logging(WarningKind::StuckTrial, text);
     }
 
     /// Locks the list, and removes the threads that have ended.
@@ -89,14 +112,14 @@ impl StuckTrials {
 
 impl Call {
     /// Returns why this call must not be tried while the `stuck` ones are running.
-    pub(crate) fn refusal(self, stuck: &[Call]) -> Option<TrialRefusal> {
+    pub(super) fn refusal(self, stuck: &[Call]) -> Option<TrialRefusal> {
         if stuck.contains(&self) {
             return Some(TrialRefusal::Stuck);
         }
         self.is_method_stuck(stuck).then_some(TrialRefusal::MethodStuck)
     }
 
-    pub(crate) fn is_method_stuck(self, stuck: &[Call]) -> bool {
+    pub(super) fn is_method_stuck(self, stuck: &[Call]) -> bool {
         stuck.iter().filter(|call| call.method == self.method).count() >= THREADS_PER_METHOD_MAX
     }
 }
