@@ -5,13 +5,15 @@
 //! command fails, the leader replaces it by a no-op, makes a new copy, and tries the entry again. If
 //! `tick` fails, the leader [removes the entry's timestamp](timer_pause) instead.
 //!
-//! The trial misses a panic if `apply` is nondeterministic, if the copy is inexact or cannot be made,
-//! or if the entry gets another index than predicted. Such a panic stops the nodes that apply the
-//! entry.
+//! The trial misses a panic if `apply` is nondeterministic, or if the copy is inexact or cannot be
+//! made. Such a panic stops the nodes that apply the entry.
 //!
 //! # Invariants
 //!
 //! - The trial only decides what enters the log, so a wrong verdict cannot lose a write.
+//! - A tried entry is logged only directly after the entries that its copy included. Raft appends it
+//!   only at the [predicted](Prediction::previous) log ID. A membership entry could have taken the ID
+//!   of a rejected predecessor, so the leader also waits until Raft has accepted the earlier entries.
 //! - A caller learns of a verdict only once the entry commits in the copy's term, so a deposed
 //!   leader's verdict never counts. A command that a slow trial has skipped has no verdict, and its
 //!   caller may be told so at once.
@@ -27,6 +29,7 @@ mod timer_pause;
 
 use std::{collections::BTreeSet, mem, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::join;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use self::{
@@ -133,15 +136,25 @@ impl<'a, R: Runtime> Trial<'a, R> {
             let Some(mut copy) = self.copy.take() else { break };
             copy.set_due_check(due_check);
             let term = copy.last.term;
+            let predecessor = copy.prediction();
 
             let started = self.uptime();
-            let verdict = run::run(self.ctx, self.stuck_trials, copy, entry, *time, version).await;
+            let is_pipelined = !entry.is_alone_in_flight();
+            let trial = run::run(self.ctx, self.stuck_trials, copy, entry, *time, version);
+            let (verdict, ()) = join(trial, self.wait_for_raft(is_pipelined)).await;
             let trial_time = self.uptime() - started;
 
-            let attempt = Attempt { has_timestamp: time.is_some(), due_check };
+            let last_log_index = self.ctx.raft.metrics().borrow_watched().last_log_index;
+            let is_copy_wrong = predecessor.is_wrong(last_log_index);
+            let attempt = Attempt { has_timestamp: time.is_some(), due_check, is_copy_wrong };
             let remedy = match next_step(verdict, attempt) {
                 Step::Append(copy) => return Ok(Some(self.on_passed(copy, *time))),
                 Step::AppendUntried => break,
+                Step::Discard(verdict) => {
+                    drop(R::blocking(move || drop(verdict)).await);
+                    self.make_copy(entry).await?;
+                    continue;
+                }
                 Step::Repeat(remedy) => remedy,
             };
 
@@ -198,6 +211,14 @@ impl<'a, R: Runtime> Trial<'a, R> {
         }
         self.refuse_suspended(entry, &stuck, version);
         Ok(())
+    }
+
+    /// Waits until Raft has appended or rejected the entries that are in flight, if there are any.
+    async fn wait_for_raft(&self, is_pipelined: bool) {
+        if is_pipelined {
+            // Raft handles its requests in order. If it has stopped, it appends nothing anyway.
+            drop(self.ctx.raft.with_raft_state(|_| ()).await);
+        }
     }
 
     fn on_passed(&mut self, copy: StateCopy<R>, time: Option<Time>) -> Prediction {
@@ -501,6 +522,5 @@ fn is_outdated<R: Runtime>(ctx: &NodeContext<R>, copy: &StateCopy<R>) -> bool {
     let metrics = metrics.borrow_watched();
     metrics.current_leader != Some(ctx.identity.node)
         || metrics.current_term != copy.last.term
-        || metrics.last_log_index > Some(copy.last.index)
-        || copy.was_mispredicted()
+        || copy.prediction().is_wrong(metrics.last_log_index)
 }

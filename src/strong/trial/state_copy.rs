@@ -67,6 +67,17 @@ pub(crate) struct Prediction {
 }
 
 impl Prediction {
+    /// The entry after which the tried one must be appended.
+    pub(crate) fn previous(&self) -> LogId {
+        LogId { index: self.id.index - 1, ..self.id }
+    }
+
+    /// Whether this entry or an earlier one on the same copy has failed, or whether the log, which ends at
+    /// `last_log_index`, has an entry that the copy lacks.
+    pub(super) fn is_wrong(&self, last_log_index: Option<u64>) -> bool {
+        self.was_mispredicted.load(Ordering::Relaxed) || last_log_index > Some(self.id.index)
+    }
+
     /// Invalidates the copy unless the entry was committed with the predicted ID.
     pub(crate) fn verify(&self, result: &BatchResult) {
         if !matches!(result, Ok((id, _)) if *id == self.id) {
@@ -144,9 +155,5 @@ impl<R: Runtime> StateCopy<R> {
 
     pub(super) fn prediction(&self) -> Prediction {
         Prediction { id: self.last, was_mispredicted: self.was_mispredicted.clone() }
-    }
-
-    pub(super) fn was_mispredicted(&self) -> bool {
-        self.was_mispredicted.load(Ordering::Relaxed)
     }
 }

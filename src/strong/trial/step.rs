@@ -8,12 +8,16 @@ use crate::{command::applier::DueCheck, error::panic::PanickedCommand, runtime::
 pub(super) struct Attempt {
     pub(super) has_timestamp: bool,
     pub(super) due_check: DueCheck,
+    /// Whether the log has turned out to differ from the entries that the copy included.
+    pub(super) is_copy_wrong: bool,
 }
 
 pub(super) enum Step<R: Runtime> {
     /// Append the entry, which this copy now includes.
     Append(StateCopy<R>),
     AppendUntried,
+    /// Discard this verdict, and try the same entry on a new copy.
+    Discard(Verdict<R>),
     /// Replace the spoiled copy, apply the remedy, and try what is left of the entry.
     Repeat(Remedy),
 }
@@ -30,6 +34,11 @@ pub(super) enum Remedy {
 }
 
 pub(super) fn next_step<R: Runtime>(verdict: Verdict<R>, attempt: Attempt) -> Step<R> {
+    // A stuck call holds its thread whatever the copy was, so it must not be started again.
+    if attempt.is_copy_wrong && !matches!(verdict, Verdict::Failed(_, Fault::Stuck)) {
+        return Step::Discard(verdict);
+    }
+
     let remedy = match verdict {
         Verdict::Passed(copy) => return Step::Append(copy),
         Verdict::Inconclusive => return Step::AppendUntried,
@@ -51,7 +60,8 @@ mod tests {
     use super::*;
     use crate::runtime::TokioRuntime;
 
-    const FIRST: Attempt = Attempt { has_timestamp: true, due_check: DueCheck::AfterEntry };
+    const FIRST: Attempt =
+        Attempt { has_timestamp: true, due_check: DueCheck::AfterEntry, is_copy_wrong: false };
 
     fn after_panic(culprit: Culprit, attempt: Attempt) -> Step<TokioRuntime> {
         next_step(Verdict::Failed(culprit, Fault::Panicked(String::new())), attempt)
@@ -68,5 +78,13 @@ mod tests {
         for culprit in [Culprit::Tick, Culprit::Due] {
             assert!(matches!(after_panic(culprit, last), Step::Repeat(Remedy::RejectEntry)));
         }
+    }
+
+    #[test]
+    fn only_a_stuck_call_counts_on_a_wrong_copy() {
+        let attempt = Attempt { is_copy_wrong: true, ..FIRST };
+        assert!(matches!(after_panic(Culprit::Tick, attempt), Step::Discard(_)));
+        let stuck = Verdict::<TokioRuntime>::Failed(Culprit::Tick, Fault::Stuck);
+        assert!(matches!(next_step(stuck, attempt), Step::Repeat(Remedy::PauseTimers(_))));
     }
 }
