@@ -1,6 +1,19 @@
 //! Decides which idempotency keys the members may evict, and refuses a new key if there is no room.
 //!
 //! The leader writes its limits into each keyed proposal, so that all members evict the same keys.
+//!
+//! A key that was first used while timers were paused looks older than it is. So the limits depend on
+//! what the leader [knows of a recent pause](RecentPause):
+//!
+//! | Pause | Keys that look expired are evicted | New keys are refused |
+//! |---|---|---|
+//! | None | Beyond `keys_max` or `keys_bytes_max` | If young keys exceed `keys_bytes_max` |
+//! | Possible | Beyond twice `keys_bytes_max` | If young keys exceed twice that |
+//! | Seen | Never | Beyond one more `keys_bytes_max` than was allowed before the pause |
+//!
+//! A key from a pause can thus be evicted early, if the leader has only a snapshot of that pause and
+//! the keys have reached twice their limit. Refusing writes instead would let frequent restarts alone
+//! stop them for good.
 
 use crate::{
     command::{
@@ -10,9 +23,31 @@ use crate::{
     config::Config,
     error::{Error, overloaded},
     runtime::Runtime,
-    strong::context::NodeContext,
+    strong::{context::NodeContext, shared::stale_entries::RecentPause},
     transport::protocol_version::KEY_RETENTION_PROTOCOL,
 };
+
+/// The limits on all keys together.
+struct Limits {
+    /// The count and size beyond which keys that look expired are evicted.
+    evict_at_count: u64,
+    evict_at_bytes: u64,
+    /// The size beyond which new keys are refused, if no key can be evicted.
+    refuse_at_bytes: u64,
+}
+
+impl Limits {
+    fn new(config: &Config, pause: RecentPause) -> Self {
+        let budgets = |count| config.keys_bytes_max.saturating_mul(count);
+        let (evict_at_count, evict_at_bytes, refuse_at_bytes) = match pause {
+            RecentPause::No => (config.keys_max, budgets(1), budgets(1)),
+            RecentPause::Possible => (u64::MAX, budgets(2), budgets(2)),
+            RecentPause::Seen { was_possible: false } => (u64::MAX, u64::MAX, budgets(2)),
+            RecentPause::Seen { was_possible: true } => (u64::MAX, u64::MAX, budgets(3)),
+        };
+        Self { evict_at_count, evict_at_bytes, refuse_at_bytes }
+    }
+}
 
 /// Attaches the retention limits to a proposal with an idempotency key, once cluster time is
 /// enabled, unless a member is known not to support them.
@@ -34,17 +69,18 @@ pub(super) fn attach<R: Runtime>(
             (state.has_key_retention, state.keys_full_until, state.keys_bytes, state.applied())
         })?;
 
-    // A key that was first used while timers were paused looks older than it is, so evict none
-    // until it has really expired. The keys that are kept for that get a budget of their own.
-    let applied = applied.map_or(0, |id| id.index);
-    let keeps_all =
-        ctx.catches_panics && ctx.stale_entries.may_be_within(time, applied, ctx.uptime.now_us());
-    let is_full = if keeps_all {
-        used_bytes / 2 > bytes
+    let now_us = ctx.uptime.now_us();
+    let pause = if ctx.catches_panics {
+        ctx.stale_entries.recent_pause(applied.map_or(0, |id| id.index), now_us)
     } else {
-        // `full_until` is the cluster time at which keys will expire and make room again.
-        full_until.is_some_and(|until| ctx.clock.peek(ctx.uptime.now_us()) < until)
+        RecentPause::No
     };
+    let limits = Limits::new(&ctx.config, pause);
+
+    // `full_until` is the cluster time at which keys will expire and make room again.
+    let cannot_evict = matches!(pause, RecentPause::Seen { .. })
+        || full_until.is_some_and(|until| ctx.clock.peek(now_us) < until);
+    let is_full = cannot_evict && used_bytes > limits.refuse_at_bytes;
     // A retry with a known key uses no additional space.
     if is_full && !ctx.state.with_state(|state| state.has_idempotency_key(key))? {
         return Err(overloaded(
@@ -63,10 +99,6 @@ pub(super) fn attach<R: Runtime>(
     if !retention_enabled && ctx.peers_support(KEY_RETENTION_PROTOCOL) == Some(false) {
         return Ok(proposal);
     }
-    if keeps_all {
-        let unlimited = proposal.with_limits(ctx.config.sessions_max, u64::MAX);
-        let retention = KeyRetention { period: time, bytes_max: u64::MAX };
-        return Ok(unlimited.with_key_retention(retention));
-    }
-    Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: bytes }))
+    let proposal = proposal.with_limits(ctx.config.sessions_max, limits.evict_at_count);
+    Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: limits.evict_at_bytes }))
 }

@@ -286,7 +286,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
     ) -> Result<(), Error> {
         *time = None;
         // Writes that are admitted from now on may be the first to get a timestamp again.
-        self.ctx.stale_entries.expect_one(self.ctx.uptime.now_us());
+        self.ctx.stale_entries.on_pause(self.ctx.uptime.now_us());
         if let Some(pause) = &self.timer_pause {
             pause.warn(self.ctx);
         }

@@ -125,6 +125,18 @@ impl<R: Runtime> StateMachineStore<R> {
         Ok(())
     }
 
+    fn track_stale_entries(&self, id: LogId, payload: &RaftPayload, previous_time: Option<Time>) {
+        let (is_batch, timestamp) = match payload {
+            EntryPayload::Normal(batch) => (true, batch.time()),
+            _ => (false, None),
+        };
+        let now_us = || self.shared.uptime.now_us();
+        self.shared.stale_entries.on_entry(id.index, timestamp, now_us);
+        if is_batch && timestamp.is_none() && previous_time.is_some() {
+            self.shared.stale_entries.on_pause(now_us());
+        }
+    }
+
     /// Applies one entry, and starts the state hashes that are due after it. Returns `None` if the
     /// entry could not be decoded, and a peer's snapshot has replaced the state instead.
     async fn apply_entry(
@@ -142,9 +154,7 @@ impl<R: Runtime> StateMachineStore<R> {
         self.simulate_apply_cost(id, &payload).await;
 
         let previous_time = self.state.cluster_time();
-        let is_stale = previous_time.is_some()
-            && matches!(&payload, EntryPayload::Normal(batch) if batch.time().is_none());
-        self.shared.stale_entries.record(id.index, is_stale, || self.shared.uptime.now_us());
+        self.track_stale_entries(id, &payload, previous_time);
 
         // The closure runs after the entry, while the state is still locked.
         let result = self.state.apply(id, payload, |applier, outcomes, timing| {
