@@ -8,7 +8,7 @@
 //!   replace them. A leader that alone is slow thus gets to log an entry, on which a follower can
 //!   overtake it. The first command, and a batch that has begun, are always tried to their end.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 
@@ -63,9 +63,15 @@ pub(super) async fn run<R: Runtime>(
         if let Ok(verdict) = R::timeout(PROGRESS_INTERVAL, &mut thread).await {
             break verdict;
         }
-        if let Some(culprit) = trial.record_if_stuck() {
+        if let Some((culprit, stuck)) = trial.record_if_stuck() {
             lease.upgrade().inspect(|lease| lease.abandon());
-            report_stuck_trial(ctx, &trial, thread);
+            report_stuck_trial(ctx, stuck_trials);
+            ctx.spawner.spawn(wait_for_end(
+                stuck_trials.clone(),
+                stuck,
+                trial.position_since,
+                thread,
+            ));
             break Verdict::Failed(culprit, Fault::Stuck);
         }
         if R::Instant::now() - started >= trial.timeout / 2
@@ -90,29 +96,24 @@ pub(super) async fn run<R: Runtime>(
 
 /// Raises the warning at once, because a caller that is refused may ask `why`. Logs from another task,
 /// because a blocked log writer may be what the call is stuck on.
-fn report_stuck_trial<R: Runtime>(
-    ctx: &NodeContext<R>,
-    trial: &RunningTrial<R>,
+fn report_stuck_trial<R: Runtime>(ctx: &NodeContext<R>, stuck_trials: &StuckTrials) {
+    stuck_trials.update_warning(ctx);
+    if let Some(warning) = ctx.warnings.message(WarningKind::StuckTrial) {
+        ctx.spawner.spawn(async move { run_user_code(|| tracing::warn!("{warning}")) });
+    }
+}
+
+/// Waits for the thread of a stuck call that began at `started`, and records how it has ended.
+async fn wait_for_end<R: Runtime>(
+    stuck_trials: Arc<StuckTrials>,
+    stuck: StuckTrial,
+    started: R::Instant,
     thread: BoxFuture<'static, Verdict<R>>,
 ) {
-    let had_raised_limit = R::Instant::now() - trial.position_since >= 2 * trial.timeout;
-    let call = trial.call.clone();
-    trial.stuck_trials.update_warning(ctx);
-    let warning = ctx.warnings.message(WarningKind::StuckTrial);
-    ctx.spawner.spawn(async move {
-        if let Some(warning) = &warning {
-            run_user_code(|| tracing::warn!("{warning}"));
-        }
-        // A simulated call has no thread, and would end as soon as its future was dropped.
-        let has_expired = matches!(thread.await, Verdict::Inconclusive);
-        // A call that ends because its tables have expired may be slow or endless. It gets one retry
-        // with a raised limit. Then it counts as running, or its pauses would double without end.
-        if has_expired && had_raised_limit {
-            pending::<()>().await;
-        }
-        drop(call);
-        run_user_code(|| tracing::info!("a call that outlasted `request_timeout` has ended"));
-    });
+    let verdict = thread.await;
+    let has_returned = matches!(verdict, Verdict::Passed(_));
+    stuck_trials.on_end(stuck, has_returned.then(|| R::Instant::now() - started));
+    run_user_code(|| tracing::info!("a call that outlasted `request_timeout` has ended"));
 }
 
 /// Watches the thread of a trial.
@@ -151,7 +152,7 @@ impl<R: Runtime> RunningTrial<R> {
     }
 
     /// Notes which call is running, and records it as stuck if it has outlasted its limit.
-    fn record_if_stuck(&mut self) -> Option<Culprit> {
+    fn record_if_stuck(&mut self) -> Option<(Culprit, StuckTrial)> {
         let position = self.call.position();
         if position != self.position {
             self.position = position;
@@ -168,9 +169,8 @@ impl<R: Runtime> RunningTrial<R> {
             return None;
         }
 
-        let stuck = StuckTrial { call, limit, thread: Arc::downgrade(&self.call) };
-        self.stuck_trials.record(stuck, self.term);
-        Some(culprit)
+        self.stuck_trials.on_stuck(call, self.term);
+        Some((culprit, StuckTrial { call, limit }))
     }
 
     fn running_call(&self) -> (Culprit, Call) {
@@ -226,9 +226,7 @@ async fn apply<R: Runtime>(
         }
     }
 
-    // `call` must outlive a simulated stuck call, which counts as running until then.
-    let thread_call = call.clone();
-    let work = move || (copy.apply(batch, &thread_call), take_stuck_call());
+    let work = move || (copy.apply(batch, &call), take_stuck_call());
     let result = if is_charged { Ok(work()) } else { R::blocking(work).await };
     let Ok((verdict, stuck_call)) = result else { return Verdict::Inconclusive };
     if let Some(stuck_call) = stuck_call {

@@ -1,28 +1,27 @@
 //! Tracks the trials that the leader has stopped waiting for, because their threads cannot be ended.
 //!
 //! Each such thread holds a copy of the state, and may use a whole core. So its input is refused
-//! while it runs, and so is any method that has [`THREADS_PER_METHOD_MAX`] of them. A thread that
-//! ends shows that its call was only slow, and raises the [time limit](StuckTrials::limit).
+//! while it runs, and so is any method that has [`THREADS_PER_METHOD_MAX`] of them. A call that
+//! returns was only slow, and raises the [time limit](StuckTrials::limit).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Weak,
     time::Duration,
 };
 
 use crate::{
     command::applier::TrialRefusal,
-    runtime::{
-        Runtime,
-        sync::{Mutex, MutexGuard},
-    },
-    strong::{context::NodeContext, shared::stats::apply_progress::RunningCall},
+    runtime::{Runtime, sync::Mutex},
+    strong::context::NodeContext,
     types::ids::Term,
     why::warnings::WarningKind,
 };
 
 /// With two, one bad input does not suspend its method.
 const THREADS_PER_METHOD_MAX: usize = 2;
+
+/// By how much one slow call can raise a time limit. Its node may just have been frozen.
+const LIMIT_FACTOR_MAX: u32 = 8;
 
 /// `tick`, `due`, or a variant of the command type. `None` if that type is not an enum.
 pub(super) type Method = Option<&'static str>;
@@ -35,13 +34,11 @@ pub(super) struct Call {
     pub(super) input: u64,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct StuckTrial {
     pub(super) call: Call,
     /// The time limit that the call has outlasted.
     pub(super) limit: Duration,
-    /// A value that is dropped when the thread ends.
-    pub(super) thread: Weak<RunningCall>,
 }
 
 #[derive(Debug, Default)]
@@ -49,39 +46,51 @@ pub(crate) struct StuckTrials(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    running: Vec<StuckTrial>,
-    /// For each method, the last stuck trial that has ended.
-    ended: BTreeMap<Method, StuckTrial>,
+    running: Vec<Call>,
+    /// For each method, the last stuck call that has returned, and how long it took.
+    returned: BTreeMap<Method, (StuckTrial, Duration)>,
     last_term: Option<Term>,
 }
 
 impl StuckTrials {
-    pub(super) fn record(&self, trial: StuckTrial, term: Term) {
-        let mut inner = self.lock();
-        inner.running.push(trial);
+    pub(super) fn on_stuck(&self, call: Call, term: Term) {
+        let mut inner = self.0.lock();
+        inner.running.push(call);
         inner.last_term = inner.last_term.max(Some(term));
     }
 
-    /// Returns how long `call` may run in a trial.
-    ///
-    /// The limit doubles with each retry of one slow call. For the other calls of its method, it doubles
-    /// only once, so that a node that is blocked again and again still hands over quickly.
-    pub(super) fn limit(&self, call: Call, request_timeout: Duration) -> Duration {
-        match self.lock().ended.get(&call.method) {
-            Some(ended) if ended.call == call => 2 * ended.limit,
-            Some(_) => 2 * request_timeout,
-            None => request_timeout,
+    /// Records that a stuck thread has ended. `returned_after` is `None` if its call has failed, which
+    /// does not show that more time would help.
+    pub(super) fn on_end(&self, trial: StuckTrial, returned_after: Option<Duration>) {
+        let mut inner = self.0.lock();
+        if let Some(index) = inner.running.iter().position(|call| *call == trial.call) {
+            inner.running.remove(index);
         }
+        if let Some(took) = returned_after {
+            inner.returned.insert(trial.call.method, (trial, took));
+        }
+    }
+
+    /// Returns how long `call` may run in a trial: twice as long as its method's last stuck call took.
+    ///
+    /// The limit is capped, so that a node that is blocked again still hands over in time. Only the
+    /// retries of one call raise the cap, so that even a very slow call succeeds in the end.
+    pub(super) fn limit(&self, call: Call, request_timeout: Duration) -> Duration {
+        let Some((last, took)) = self.0.lock().returned.get(&call.method).copied() else {
+            return request_timeout;
+        };
+        let base = if last.call == call { last.limit } else { request_timeout };
+        (2 * took).min(LIMIT_FACTOR_MAX * base)
     }
 
     /// The term in which a trial last got stuck.
     pub(crate) fn last_term(&self) -> Option<Term> {
-        self.lock().last_term
+        self.0.lock().last_term
     }
 
     /// The calls that are still running.
     pub(super) fn calls(&self) -> Vec<Call> {
-        self.lock().running.iter().map(|trial| trial.call).collect()
+        self.0.lock().running.clone()
     }
 
     /// Raises or clears the warning about the calls that are still running.
@@ -97,16 +106,6 @@ impl StuckTrials {
             )
         });
         ctx.warnings.set_without_logging(WarningKind::StuckTrial, text);
-    }
-
-    /// Locks the list, and removes the threads that have ended.
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        let mut inner = self.0.lock();
-        let Inner { running, ended, .. } = &mut *inner;
-        for trial in running.extract_if(.., |trial| trial.thread.strong_count() == 0) {
-            ended.insert(trial.call.method, trial);
-        }
-        inner
     }
 }
 
@@ -126,37 +125,47 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
-    #[test]
-    fn a_thread_bars_its_input_until_it_ends_and_then_raises_the_limit_of_its_method() {
-        let trials = StuckTrials::default();
-        let call = |method, input| Call { method: Some(method), input };
-        let refusal = |method, input| call(method, input).refusal(&trials.calls());
-        let timeout = Duration::from_secs(5);
-        let limit_of = |method, input| trials.limit(call(method, input), timeout).as_secs();
-        let get_stuck = |input| {
-            let thread = Arc::default();
-            let limit = trials.limit(call("A", input), timeout);
-            let trial =
-                StuckTrial { call: call("A", input), limit, thread: Arc::downgrade(&thread) };
-            trials.record(trial, 1);
-            thread
-        };
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
-        let _endless = get_stuck(1);
+    fn call(method: &'static str, input: u64) -> Call {
+        Call { method: Some(method), input }
+    }
+
+    fn get_stuck(trials: &StuckTrials, input: u64) -> StuckTrial {
+        let call = call("A", input);
+        trials.on_stuck(call, 1);
+        StuckTrial { call, limit: trials.limit(call, TIMEOUT) }
+    }
+
+    #[test]
+    fn a_thread_bars_its_input_until_it_ends() {
+        let trials = StuckTrials::default();
+        let refusal = |method, input| call(method, input).refusal(&trials.calls());
+
+        get_stuck(&trials, 1);
         assert_eq!([refusal("A", 1), refusal("A", 2)], [Some(TrialRefusal::Stuck), None]);
 
-        let slow = get_stuck(2);
+        let second = get_stuck(&trials, 2);
         assert_eq!([refusal("A", 3), refusal("B", 1)], [Some(TrialRefusal::MethodStuck), None]);
 
-        drop(slow);
-        assert_eq!(refusal("A", 2), None);
-        assert_eq!([limit_of("A", 2), limit_of("A", 3), limit_of("B", 2)], [10, 10, 5]);
+        trials.on_end(second, None);
+        assert_eq!([refusal("A", 1), refusal("A", 2)], [Some(TrialRefusal::Stuck), None]);
+    }
 
-        drop(get_stuck(2));
-        assert_eq!([limit_of("A", 2), limit_of("A", 3)], [20, 10]);
+    #[test]
+    fn a_call_that_returns_raises_the_limit_of_its_method_up_to_a_cap() {
+        let trials = StuckTrials::default();
+        let limits_after = |secs: Option<u64>| {
+            trials.on_end(get_stuck(&trials, 1), secs.map(Duration::from_secs));
+            let calls = [call("A", 1), call("A", 2), call("B", 1)];
+            calls.map(|call| trials.limit(call, TIMEOUT).as_secs())
+        };
+
+        assert_eq!(limits_after(None), [5, 5, 5]);
+        assert_eq!(limits_after(Some(12)), [24, 24, 5]);
+        assert_eq!(limits_after(Some(50)), [100, 40, 5]);
+        assert_eq!(limits_after(Some(3_600)), [800, 40, 5]);
     }
 }

@@ -53,6 +53,37 @@ async fn a_command_that_is_slow_everywhere_is_applied_in_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_command_gets_stuck_at_most_once_per_voter() {
+    const COST: Duration = Duration::from_millis(4_500);
+    let timeout = Duration::from_secs(1);
+    let config = Config { request_timeout: timeout, append_timeout: timeout, ..Config::default() };
+    let cluster = Cluster::catching_panics_on(Hosts::new(3, config)).await;
+    set_apply_cost_hook(Some(|_| COST));
+
+    // The stuck trials overlap. The command then runs in one more trial, and is applied.
+    let started = Now::now();
+    while cluster.at(1).write_once("slow", Push(2)).await.is_err() {
+        assert!(started.elapsed() < 4 * COST);
+        TokioRuntime::sleep(Duration::from_millis(100)).await;
+    }
+
+    set_apply_cost_hook(None);
+    cluster.assert_all_have(&[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stuck_call_that_ends_in_a_panic_raises_no_limit() {
+    let cluster = Cluster::catching_panics().await;
+    for _ in 0..2 {
+        lead_with(cluster.node(1)).await;
+        cluster.at(1).write(Command::PanicAfter7Secs).await.unwrap_err();
+        sleep_secs(1).await;
+        assert!(cluster.status(1).warnings.concat().contains("has outlasted"));
+        sleep_secs(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_endless_command_pauses_writes_once() {
     let cluster = Cluster::catching_panics().await;
 
