@@ -32,6 +32,7 @@ use crate::{
         },
         scenarios::{
             disk_faults::DiskFaultPlan,
+            frequent_restarts,
             join::JoinPlan,
             large_values::{self, LargeValues},
             overload,
@@ -80,6 +81,9 @@ pub struct ExtendedCase {
     /// If set, the nodes catch panics, and commands and timers may fail during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) panics: Option<PanicPlan>,
+    /// Whether the run opens with restarts that are more frequent than `Config::keys_time`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) frequent_restarts: bool,
     /// Whether job queues with waiters take the place of the workload.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) waiters: bool,
@@ -97,6 +101,8 @@ struct SavedScenarios {
     triggered: Option<TriggeredFault>,
     volumes: Option<VolumePlan>,
     panics: Option<PanicPlan>,
+    #[serde(default)]
+    frequent_restarts: bool,
     #[serde(default)]
     waiters: bool,
 }
@@ -146,6 +152,7 @@ impl Campaign {
             triggered,
             volumes,
             panics,
+            frequent_restarts: false,
             waiters: false,
         }
     }
@@ -168,6 +175,7 @@ impl ExtendedCase {
             triggered,
             volumes,
             panics,
+            frequent_restarts,
             waiters,
         } = serde_json::from_slice(json)?;
         Ok(Self {
@@ -182,6 +190,7 @@ impl ExtendedCase {
             triggered,
             volumes,
             panics,
+            frequent_restarts,
             waiters,
         })
     }
@@ -205,7 +214,9 @@ impl ExtendedCase {
     pub(crate) fn with_panics(self) -> Self {
         let seed = self.base.plan.seed;
         let plan = PanicPlan::for_seed(seed).with_endless_calls_and_failing_timers(seed);
-        Self { panics: Some(plan), ..self }
+        let plan = plan.with_state_dependent_panics(seed);
+        let frequent_restarts = seed % 8 == 2 && frequent_restarts::can_run(&self.base.plan);
+        Self { panics: Some(plan), frequent_restarts, ..self }
     }
 
     fn has_failing_lease_timers(&self) -> bool {
@@ -241,6 +252,7 @@ impl ExtendedCase {
         try_change(&|case| case.key_replays = None);
         try_change(&|case| case.disk_faults = None);
         try_change(&|case| case.join = None);
+        try_change(&|case| case.frequent_restarts = false);
         try_change(&|case| case.panics = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
@@ -332,6 +344,11 @@ impl ExtraSteps<Workbench> for ExtendedCase {
         Box::pin(async move {
             if let Some(faults) = &self.disk_faults {
                 faults.run_opening(cluster, &self.base.workload.suite(), clients).await?;
+            }
+
+            if self.frequent_restarts && frequent_restarts::can_run(&self.base.plan) {
+                let result = frequent_restarts::run_scenario(cluster, clients).await;
+                result.map_err(|error| format!("with frequent restarts: {error}"))?;
             }
 
             if let Some(scenario) = self.slow.slow_member

@@ -88,6 +88,10 @@ impl Witness for SimObserver {
         world::panics::strikes(number)
     }
 
+    fn panics_after(chain: u64, number: u64) -> bool {
+        world::panics::strikes_in_state(chain, number)
+    }
+
     fn tick_panics(at: &At) -> bool {
         world::panics::strikes_tick(at.time())
     }

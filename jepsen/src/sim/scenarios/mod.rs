@@ -12,6 +12,7 @@ pub(crate) mod decommission;
 pub(crate) mod disk_faults;
 pub(crate) mod disk_swap;
 pub(crate) mod forced_recovery;
+pub(crate) mod frequent_restarts;
 pub(crate) mod join;
 pub(crate) mod large_values;
 pub(crate) mod lasting_faults;

@@ -4,8 +4,9 @@
 //! alone has that build stops, until the end of the phase deploys a fix everywhere. The usual oracles
 //! then find a refused command that took effect, or an acknowledged one that was lost.
 //!
-//! An endless command or a failing `tick` fails on every host. The leader must keep it out of the log,
-//! so neither excuses the exit of a node.
+//! An endless command, a failing `tick` or a panic that depends on the state fails on every host. The
+//! leader must keep it out of the log, so none of them excuses the exit of a node. The last kind
+//! exposes a leader whose copy of the state differs from its log.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{Time, plant::is_trial_replay};
 
 use super::{Host, current_host, now, reach, with_world};
+use crate::machine::digest::digest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PanicPlan {
@@ -26,6 +28,9 @@ pub(crate) struct PanicPlan {
     endless_command_at: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     timer_fault: Option<TimerFault>,
+    /// Each command also panics in one of this many states.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    one_state_in: Option<u64>,
 }
 
 /// Makes `tick` fail between two percentages of the safety phase.
@@ -50,7 +55,7 @@ impl PanicPlan {
     }
 
     fn new(every: u64, buggy_hosts: u8) -> Self {
-        Self { every, buggy_hosts, endless_command_at: None, timer_fault: None }
+        Self { every, buggy_hosts, endless_command_at: None, timer_fault: None, one_state_in: None }
     }
 
     pub(crate) fn for_seed(seed: u64) -> Self {
@@ -70,6 +75,11 @@ impl PanicPlan {
         let failure = if rng.random_ratio(1, 3) { Failure::Hang } else { Failure::Panic };
         let endless_command_at = rng.random_ratio(1, 3).then(|| rng.random_range(0..80));
         Self { endless_command_at, timer_fault: Some(TimerFault { from, until, failure }), ..self }
+    }
+
+    /// Adds panics that depend on the state, in two of three seeds.
+    pub(crate) fn with_state_dependent_panics(self, seed: u64) -> Self {
+        Self { one_state_in: (!seed.is_multiple_of(3)).then_some(4 + seed % 7), ..self }
     }
 
     pub(crate) fn has_timer_fault(self) -> bool {
@@ -97,6 +107,15 @@ impl Panics {
         let phase = self.safety_phase.as_ref().filter(|phase| phase.contains(&now))?;
         let percent = 100 * (now - phase.start).as_millis() / (phase.end - phase.start).as_millis();
         percent.try_into().ok()
+    }
+
+    /// Whether command `number` belongs to a safety phase that has not ended.
+    fn may_strike(&mut self, number: u64, now: Duration) -> bool {
+        let Some(phase) = &self.safety_phase else {
+            self.last_safe_number = self.last_safe_number.max(number);
+            return false;
+        };
+        now < phase.end && number > self.last_safe_number
     }
 
     fn is_endless(&mut self, number: u64, now: Duration) -> bool {
@@ -160,12 +179,7 @@ pub(crate) fn strikes(number: u64) -> bool {
     }
 
     let strikes = with_panics(|panics| {
-        let Some(phase) = &panics.safety_phase else {
-            panics.last_safe_number = panics.last_safe_number.max(number);
-            return false;
-        };
-        now < phase.end
-            && number > panics.last_safe_number
+        panics.may_strike(number, now)
             && number.is_multiple_of(panics.plan.every)
             && panics.plan.buggy_hosts & (1 << (host % 8)) != 0
     });
@@ -180,6 +194,20 @@ pub(crate) fn strikes(number: u64) -> bool {
         with_panics(|panics| panics.stopping.insert(host));
     }
     true
+}
+
+/// Returns whether command `number` panics now, on a state whose commands have the hash `chain`.
+pub(crate) fn strikes_in_state(chain: u64, number: u64) -> bool {
+    let Some(states) = with_panics(|panics| panics.plan.one_state_in).flatten() else {
+        return false;
+    };
+    let now = now();
+    let strikes = digest((chain, number)).is_multiple_of(states)
+        && with_panics(|panics| panics.may_strike(number, now)) == Some(true);
+    if strikes {
+        reach("panics: a command panicked because of the state");
+    }
+    strikes
 }
 
 /// Returns whether a `tick` at the cluster time `time` panics now.
