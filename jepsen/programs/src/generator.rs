@@ -13,6 +13,7 @@
 //! - A worker's keys, functions and written values depend only on the seed and the worker number,
 //!   not on timing or on other workers. Only the expected value of a compare-and-set depends on
 //!   responses: it is the last value that the worker saw, because a guess would almost always fail.
+//!   However, `sixbells-test` makes a worker that has fallen behind skip to the others' key.
 //! - Written values are unique per key, so a read identifies the write that it observed.
 //! - A key belongs to one group, and a worker never returns to an earlier key.
 
@@ -136,6 +137,19 @@ impl RegisterWorker {
         } else {
             Invocation { f: "cas", key, argument: Value::pair(self.last_seen, fresh) }
         }
+    }
+
+    /// Returns the number of keys that this worker has finished.
+    #[cfg(unix)]
+    pub(crate) fn round(&self) -> u64 {
+        self.generated / self.operations_per_key
+    }
+
+    /// Skips ahead to the key of `round`, if this worker is behind. A client of an isolated node is
+    /// slow, and its reads can only be stale on a key that the other clients are still writing.
+    #[cfg(unix)]
+    pub(crate) fn catch_up(&mut self, round: u64) {
+        self.generated = self.generated.max(round * self.operations_per_key);
     }
 
     /// Records the value of a successful read, write or compare-and-set. The next compare-and-set
@@ -265,6 +279,19 @@ mod tests {
         worker.next_operation();
         // The worker has moved to a new key, on which it has not observed a value.
         assert_eq!(worker.next_operation().value(), Value::pair(1, Value::pair(Value::Nil, 3)));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn slow_worker_skips_to_the_key_of_a_fast_one() {
+        let workload = RegisterWorkload::new(1, 5);
+        let [mut slow, mut fast] = [0, 1].map(|number| workload.worker(number));
+        let key = (0..70).map(|_| fast.next_operation().key).last().unwrap();
+
+        slow.catch_up(fast.round());
+        assert_eq!(slow.next_operation().key, key);
+        slow.catch_up(0);
+        assert_eq!(slow.next_operation().key, key);
     }
 
     #[test]

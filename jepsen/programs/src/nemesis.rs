@@ -3,20 +3,24 @@
 //! [`Nemesis`] yields one [`NemesisStep`] per interval, alternating between injecting a fault and
 //! healing it. It has its own RNG, so the schedule does not depend on the workload. The test runner
 //! executes the steps.
+//!
+//! Faults come in rounds. The first round has one fault of each kind, so that a short run sees them
+//! all. Each later round isolates every node in turn, because the leader is not known, and then
+//! tries one other partition shape. Every second kill stops all nodes, starting with the first.
 
 use std::collections::BTreeSet;
 
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use crate::partition::{Link, Shape};
+use crate::partition::{Link, Shape, links_of};
 
 /// A kind of fault that `--nemesis` can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Fault {
-    /// Partition the network between nodes.
+    /// Partition the network, mostly by isolating each node in turn.
     Partition,
-    /// Kill a node, then restart it with only its on-disk state.
+    /// Kill one node or all nodes, then restart them with only their on-disk state.
     Kill,
     /// Suspend a node's process, then resume it.
     Pause,
@@ -36,6 +40,31 @@ impl Fault {
             Fault::Delay => "delay",
         }
     }
+
+    /// Returns how often this fault occurs in each round after the first.
+    fn count_per_round(self, nodes: usize) -> usize {
+        if self == Fault::Partition { nodes + 1 } else { 1 }
+    }
+}
+
+/// Returns the number of faults in the first two rounds.
+pub(crate) fn faults_in_two_rounds(kinds: &[Fault], nodes: usize) -> usize {
+    kinds.iter().map(|kind| 1 + kind.count_per_round(nodes)).sum()
+}
+
+/// The nodes in a random order, which repeats.
+#[derive(Debug, Default)]
+struct Rotation(Vec<usize>);
+
+impl Rotation {
+    fn next(&mut self, nodes: usize, rng: &mut SmallRng) -> usize {
+        if self.0.is_empty() {
+            self.0.extend(0..nodes);
+            self.0.shuffle(rng);
+        }
+        self.0.rotate_left(1);
+        self.0.first().copied().unwrap_or(0)
+    }
 }
 
 /// One action of the nemesis. Nodes are identified by index.
@@ -43,7 +72,7 @@ impl Fault {
 pub(crate) enum NemesisStep {
     /// Cuts these links. The string names the partition's shape.
     Partition(&'static str, BTreeSet<Link>),
-    Kill(usize),
+    Kill(Vec<usize>),
     Pause(usize),
     Delay,
     /// Heals the fault that the previous step injected.
@@ -55,8 +84,15 @@ pub(crate) enum NemesisStep {
 pub(crate) struct Nemesis {
     rng: SmallRng,
     kinds: Vec<Fault>,
-    /// The kinds not yet injected in this round. Each round uses every kind once, so none starves.
+    /// The rest of this round, with the next fault last.
     remaining: Vec<Fault>,
+    /// The number of the current round, from 1.
+    round: u64,
+    isolated: Rotation,
+    killed: Rotation,
+    paused: Rotation,
+    /// Whether the previous kill stopped all nodes.
+    has_killed_all: bool,
     interval: u64,
     next_step_at: u64,
     active: Option<Fault>,
@@ -68,7 +104,19 @@ impl Nemesis {
         // started has no data to lose.
         let next_step_at =
             if kinds.iter().all(|kind| *kind == Fault::Kill) { interval / 2 } else { 0 };
-        Self { rng, kinds, remaining: Vec::new(), interval, next_step_at, active: None }
+        Self {
+            rng,
+            kinds,
+            remaining: Vec::new(),
+            round: 0,
+            isolated: Rotation::default(),
+            killed: Rotation::default(),
+            paused: Rotation::default(),
+            has_killed_all: false,
+            interval,
+            next_step_at,
+            active: None,
+        }
     }
 
     /// Returns the time of the next step, or `None` if no faults are enabled.
@@ -87,37 +135,62 @@ impl Nemesis {
         }
 
         if self.remaining.is_empty() {
-            self.remaining.clone_from(&self.kinds);
-            self.remaining.shuffle(&mut self.rng);
-            // In the first round, kill last, so that the node has data to lose.
-            if self.next_step_at == self.interval {
-                self.remaining.sort_by_key(|kind| *kind != Fault::Kill);
-            }
+            self.plan_round(nodes);
         }
         let fault = self.remaining.pop()?;
-
-        let node_ids: Vec<u64> = (0..nodes as u64).collect();
-        let node = usize::try_from(*node_ids.choose(&mut self.rng)?).ok()?;
         let step = match fault {
-            Fault::Kill => NemesisStep::Kill(node),
-            Fault::Pause => NemesisStep::Pause(node),
+            Fault::Kill => self.next_kill(nodes),
+            Fault::Pause => NemesisStep::Pause(self.paused.next(nodes, &mut self.rng)),
             Fault::Delay => NemesisStep::Delay,
-            Fault::Partition => {
-                // Skip the shape that isolates the leader, because the leader is not known.
-                let shapes = Shape::ALL.into_iter().filter(|shape| *shape != Shape::Primaries);
-                let shapes: Vec<Shape> = shapes.collect();
-                let shape = *shapes.choose(&mut self.rng)?;
-                // Some shapes need more nodes. Fall back to halves, which needs only two.
-                let links = shape.links(&node_ids, &mut self.rng, None);
-                match links.or_else(|_| Shape::Halves.links(&node_ids, &mut self.rng, None)) {
-                    Ok(links) => NemesisStep::Partition(shape.name(), links),
-                    Err(_single_node) => return None,
-                }
-            }
+            Fault::Partition => self.next_partition(nodes)?,
         };
 
         self.active = Some(fault);
         Some(step)
+    }
+
+    fn plan_round(&mut self, nodes: usize) {
+        let mut kinds = self.kinds.clone();
+        kinds.shuffle(&mut self.rng);
+        self.round += 1;
+
+        if self.round == 1 {
+            // Kill last, so that the nodes have data to lose.
+            kinds.sort_by_key(|kind| *kind != Fault::Kill);
+            self.remaining = kinds;
+        } else {
+            // No other fault comes between the partitions, or it could move the leader out of turn.
+            let repeat = |kind: Fault| std::iter::repeat_n(kind, kind.count_per_round(nodes));
+            self.remaining = kinds.into_iter().flat_map(repeat).collect();
+        }
+    }
+
+    fn next_kill(&mut self, nodes: usize) -> NemesisStep {
+        // A node that restarts alone can copy its peers' memory, so only this tests durability.
+        self.has_killed_all = !self.has_killed_all;
+        if self.has_killed_all {
+            NemesisStep::Kill((0..nodes).collect())
+        } else {
+            NemesisStep::Kill(vec![self.killed.next(nodes, &mut self.rng)])
+        }
+    }
+
+    /// Returns `None` if there is only one node.
+    fn next_partition(&mut self, nodes: usize) -> Option<NemesisStep> {
+        let node_ids: Vec<u64> = (0..nodes as u64).collect();
+        let is_last_of_round = self.remaining.last() != Some(&Fault::Partition);
+        if is_last_of_round && self.round > 1 {
+            let shapes = Shape::ALL.into_iter().filter(|shape| *shape != Shape::Primaries);
+            let shape = *shapes.collect::<Vec<_>>().choose(&mut self.rng)?;
+            // Some shapes need more nodes.
+            if let Ok(links) = shape.links(&node_ids, &mut self.rng, None) {
+                return Some(NemesisStep::Partition(shape.name(), links));
+            }
+        }
+
+        let node = self.isolated.next(nodes, &mut self.rng);
+        let links = links_of(&[node as u64], &node_ids);
+        (!links.is_empty()).then(|| NemesisStep::Partition(Shape::One.name(), links))
     }
 
     /// Stops the schedule, and returns the fault that still needs healing, if any.
@@ -144,6 +217,30 @@ mod tests {
             ));
         }
         assert_eq!(first(1, vec![Fault::Kill]), None);
+    }
+
+    fn first_two_rounds(seed: u64, kinds: &[Fault], nodes: usize) -> Vec<NemesisStep> {
+        let mut nemesis = Nemesis::new(SmallRng::seed_from_u64(seed), kinds.to_vec(), 0);
+        let steps = std::iter::from_fn(|| nemesis.poll(0, nodes));
+        steps.step_by(2).take(faults_in_two_rounds(kinds, nodes)).collect()
+    }
+
+    #[test]
+    fn every_node_is_isolated_without_another_fault_in_between() {
+        let isolation = |node| NemesisStep::Partition("one", links_of(&[node], &[0, 1, 2]));
+        for seed in 0..20 {
+            let steps = first_two_rounds(seed, &[Fault::Kill, Fault::Partition, Fault::Pause], 3);
+            let isolates_all =
+                |three: &[NemesisStep]| (0..3).all(|node| three.contains(&isolation(node)));
+            assert!(steps.windows(3).any(isolates_all), "seed {seed}: {steps:?}");
+        }
+    }
+
+    #[test]
+    fn first_kill_stops_every_node_and_the_second_only_one() {
+        let steps = first_two_rounds(1, &[Fault::Kill], 3);
+        assert_eq!(steps[0], NemesisStep::Kill(vec![0, 1, 2]));
+        assert!(matches!(&steps[1], NemesisStep::Kill(nodes) if nodes.len() == 1), "{steps:?}");
     }
 
     #[test]

@@ -46,6 +46,8 @@ pub(crate) struct Network {
     pub(crate) peer_messages: u64,
     /// The number of messages that partitions dropped.
     pub(crate) dropped: u64,
+    /// The number of messages that a delay fault held back.
+    pub(crate) delayed: u64,
 }
 
 impl Network {
@@ -61,6 +63,7 @@ impl Network {
             server_messages: 0,
             peer_messages: 0,
             dropped: 0,
+            delayed: 0,
         }
     }
 
@@ -71,6 +74,7 @@ impl Network {
             0
         } else {
             self.server_messages += 1;
+            self.delayed += u64::from(self.extra_latency > 0);
             self.sample_latency() + self.extra_latency
         };
         self.sent += 1;

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use sixbells_checker::command::BadArguments;
 use sixbells_checker::transactions::Level;
 
-use crate::nemesis::Fault;
+use crate::nemesis::{Fault, faults_in_two_rounds};
 use crate::network::LatencyDistribution;
 use crate::workload::WorkloadKind;
 
@@ -73,8 +73,8 @@ pub struct Options {
     /// Faults to inject, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
     pub(crate) nemesis: Vec<Fault>,
-    /// Time between injecting and healing faults. Default: 10, or less if needed to fit every fault
-    /// into the time limit.
+    /// Time between injecting and healing faults. Default: 3 to 10, so that every node is isolated
+    /// within the time limit, or less if needed to inject each kind of fault.
     #[arg(long, value_name = "SECONDS", value_parser = parse_positive)]
     nemesis_interval: Option<f64>,
     /// The topology that the `broadcast` workload suggests to the nodes.
@@ -119,10 +119,14 @@ impl Options {
         self.rate.unwrap_or(default)
     }
 
-    /// Returns the time between nemesis steps, in seconds.
-    pub(crate) fn nemesis_interval(&self) -> f64 {
-        let steps = 2.0 * f64::from(u32::try_from(self.nemesis.len()).unwrap_or(u32::MAX).max(1));
-        self.nemesis_interval.unwrap_or(f64::min(10.0, self.time_limit / steps))
+    /// Returns the time between nemesis steps for a cluster of `nodes` nodes, in seconds.
+    pub(crate) fn nemesis_interval(&self, nodes: usize) -> f64 {
+        let to_fit = |faults: usize| {
+            self.time_limit / (2.0 * f64::from(u32::try_from(faults).unwrap_or(u32::MAX).max(1)))
+        };
+        // A fault that is shorter than an election tests little.
+        let preferred = to_fit(faults_in_two_rounds(&self.nemesis, nodes)).clamp(3.0, 10.0);
+        self.nemesis_interval.unwrap_or(preferred.min(to_fit(self.nemesis.len())))
     }
 
     /// Returns the number of clients for `--node-count` nodes.
@@ -228,9 +232,11 @@ mod tests {
     #[test]
     fn default_nemesis_interval_fits_every_fault() {
         let interval =
-            |args: &str| options(&format!("-w echo {args}")).nemesis_interval().to_string();
+            |args: &str| options(&format!("-w echo {args}")).nemesis_interval(3).to_string();
         assert_eq!(interval("--nemesis kill,partition --time-limit 10"), "2.5");
-        assert_eq!(interval("--nemesis kill,partition"), "10");
+        assert_eq!(interval("--nemesis kill,partition --time-limit 20"), "3");
+        assert_eq!(interval("--nemesis kill,partition --time-limit 70"), "5");
+        assert_eq!(interval("--nemesis kill,partition --time-limit 600"), "10");
         assert_eq!(interval("--nemesis kill --time-limit 10 --nemesis-interval 7"), "7");
     }
 

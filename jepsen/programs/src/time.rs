@@ -2,6 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+/// How long updates are retried after the last fault, until one succeeds.
+pub(crate) const FINAL_UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pause after every node has failed such an update. Each failure makes the history harder to check.
+pub(crate) const FINAL_UPDATE_PAUSE: Duration = Duration::from_millis(500);
+
 /// Either the monotonic system clock, or a simulated clock that advances when all nodes are idle.
 #[derive(Debug)]
 pub(crate) enum TestClock {

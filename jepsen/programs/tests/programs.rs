@@ -1,6 +1,8 @@
 //! End-to-end tests of the `sixbells-test` binary against correct and buggy nodes.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -428,6 +430,202 @@ fn nodes_exit_when_tester_is_killed() {
     for pid in pids().split_whitespace().map(str::to_owned) {
         wait_until(&|| !is_running(pid.clone()));
     }
+}
+
+/// Writes the file of a one-node service whose client is a shell script with these `cases`.
+fn write_scripted_service(folder: &Path, cases: &str) -> PathBuf {
+    let client = format!("while read -r request; do case $request in\n{cases}\nesac; done");
+    fs::write(folder.join("client.sh"), client).expect("the directory is writable");
+
+    let file = folder.join("service.toml");
+    let text = "timeout_ms = 60000\nmodel = 'set'\nnodes = 1\nports = ['p']\n\
+                start = ['sleep', '900']\nclient = ['sh', 'client.sh']";
+    fs::write(&file, text).expect("the directory is writable");
+    file
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn service_that_stops_accepting_updates_has_no_verdict() {
+    let folder = tempfile::tempdir().unwrap();
+    let cases = r#"
+*ready*) echo '{"type":"ok"}' ;;
+*'"read"'*'"key":0'*) echo "{\"type\":\"ok\",\"value\":[$(cat element)]}" ;;
+*'"read"'*) echo '{"type":"ok","value":[]}' ;;
+*) if [ -e element ]; then echo '{"type":"fail","error":"read only"}'; else
+     echo "$request" | sed 's/.*"value":\([0-9]*\).*/\1/' > element; echo '{"type":"ok"}'; fi ;;"#;
+    let file = write_scripted_service(folder.path(), cases);
+
+    let output = run_service(folder.path(), &file, "--time-limit 3 --concurrency 1");
+    let (code, verdict) = code_and_last_line(&output);
+    assert!(code == Some(2) && verdict.contains("without faults: read only"), "{output:?}");
+}
+
+#[test]
+fn delay_without_traffic_between_nodes_does_not_pass() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_service_file(folder.path(), "register", &REGISTER);
+    let output = run_service(folder.path(), &file, "--nemesis delay");
+    assert_eq!(output.status.code(), Some(254), "{output:?}");
+
+    fs::write(&file, format!("links = 'p'\n{}", fs::read_to_string(&file).unwrap())).unwrap();
+    let output = run_service(folder.path(), &file, "--nemesis delay --time-limit 1");
+    let (code, verdict) = code_and_last_line(&output);
+    assert!(code == Some(255) && verdict.contains("no delay affected"), "{output:?}");
+}
+
+/// The test itself is the server, so no signal reaches it, as with `docker run`.
+#[test]
+fn pause_that_misses_the_server_does_not_pass() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = serve_beside(folder.path(), "--nemesis pause --nemesis-interval 9", |_| "200 OK");
+    let (code, verdict) = code_and_last_line(&output);
+    assert!(
+        code == Some(255) && verdict.contains("n1 answered requests during a pause"),
+        "{verdict}"
+    );
+}
+
+#[test]
+fn redirected_update_is_not_recorded_as_done() {
+    let folder = tempfile::tempdir().unwrap();
+    let redirect_odd =
+        |value| if value % 2 == 1 { "302 Found\r\nlocation: /read" } else { "200 OK" };
+    let output = serve_beside(folder.path(), "", redirect_odd);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+}
+
+/// Tests a single register that this process serves. `status_of` decides whether to write a value.
+fn serve_beside(folder: &Path, arguments: &str, status_of: fn(u64) -> &'static str) -> Output {
+    let file = folder.join("service.toml");
+    let text = "timeout_ms = 60000\nnodes = 1\nports = ['p']\nready.path = '/read'\n\
+                start = ['sh', '-c', 'echo {p} > port; sleep 900']\nstatus.302 = 'not-done'\n\
+                read = { path = '/read', value = '' }\nwrite = { method = 'POST', path = '/{value}' }";
+    fs::write(&file, text).expect("the directory is writable");
+
+    let port_file = folder.join("port");
+    std::thread::spawn(move || -> std::io::Result<()> {
+        let port: u16 = loop {
+            match fs::read_to_string(&port_file).unwrap_or_default().trim().parse() {
+                Ok(port) => break port,
+                Err(_not_yet) => std::thread::sleep(Duration::from_millis(5)),
+            }
+        };
+        let mut register = "null".to_owned();
+        for stream in TcpListener::bind(("127.0.0.1", port))?.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let value = head.concat().split([' ', '/']).nth(2).and_then(|it| it.parse().ok());
+            let status = value.map_or("200 OK", status_of);
+            if let (Some(value), "200 OK") = (value, status) {
+                register = value.to_string();
+            }
+            write!(
+                &stream,
+                "HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{register}",
+                register.len()
+            )?;
+            // Wait for the client to close, because closing with unread input resets the connection.
+            std::io::copy(&mut &stream, &mut std::io::sink())?;
+        }
+        Ok(())
+    });
+    run_service(folder, &file, &format!("--time-limit 3 {arguments}"))
+}
+
+/// Runs a Maelstrom node that is a shell script. `reply FIELDS` responds to the current `$line`.
+fn run_scripted_node(arguments: &str, cases: &str) -> (Option<i32>, String) {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let script = folder.path().join("node.sh");
+    let prelude = r#"
+field() { rest=${line#*\"$1\":}; echo "${rest%%[,\}]*}"; }
+reply() {
+  type=$(field type)
+  echo "{\"src\":$(field dest),\"dest\":$(field src),\"body\":{\"type\":${type%?}_ok\",\"in_reply_to\":$(field msg_id)$1}}"
+}"#;
+    let text = format!(
+        "{prelude}\nwhile read -r line; do case $line in\n{cases}\n*) reply ;;\nesac; done"
+    );
+    fs::write(&script, text).expect("the directory is writable");
+
+    let arguments = format!("{arguments} -- {}", script.display());
+    code_and_last_line(&run_maelstrom(folder.path(), Path::new("/bin/sh"), &arguments))
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn node_that_answers_no_final_read_has_no_verdict() {
+    let cases = r#"
+*'"init"'*) reply ;;
+*'"dest":"n1"'*) ;;
+*'"add"'*) sum=$((sum + $(field delta))); reply ;;
+*'"read"'*) reply ",\"value\":$((sum))" ;;"#;
+    let (code, verdict) = run_scripted_node("-w g-counter --node-count 2 --time-limit 4", cases);
+    assert!(code == Some(2) && verdict.contains("no final read succeeded on n1"), "{verdict}");
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn node_that_stops_accepting_updates_has_no_verdict() {
+    let cases = r#"
+*'"add"'*) if [ -z "$sum" ]; then sum=$(field delta); reply; fi ;;
+*'"read"'*) reply ",\"value\":$((sum))" ;;"#;
+    let (code, verdict) = run_scripted_node("-w g-counter --node-count 1 --time-limit 4", cases);
+    assert!(code == Some(2) && verdict.contains("no update succeeded in the last"), "{verdict}");
+}
+
+#[test]
+fn echo_may_be_missing_only_from_a_paused_or_killed_node() {
+    let folder = tempfile::tempdir().unwrap();
+    let faults = "--nemesis pause,kill --nemesis-interval 8 --time-limit 32";
+    let arguments = format!("-w echo --node-count 2 {faults} {}", simulated_time_flag());
+    let output = run_maelstrom(folder.path(), &node(), &arguments);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+
+    let (code, verdict) =
+        run_scripted_node("-w echo --node-count 1 --time-limit 1", r#"*'"echo"'*) ;;"#);
+    assert!(code == Some(1) && verdict.contains("no response"), "{verdict}");
+}
+
+/// Runs the manual's command on `quorum_register.py`, and returns the exit code and the verdict.
+fn run_quorum_register(bug: &str) -> (Option<i32>, String) {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quorum_register.py");
+    let text = format!(
+        "ports = ['client', 'peer']\nlinks = 'peer'\nready.path = '/ready'\n\
+         start = ['python3', '{}', '{bug}', '{{id}}', '{{data}}', '{{client}}', '{{peer}}', \
+         '{{to_1}}', '{{to_2}}', '{{to_3}}']\n\
+         read = {{ path = '/{{key}}', value = '' }}\nwrite.path = '/{{key}}/{{value}}'",
+        script.display()
+    );
+    let file = folder.path().join("service.toml");
+    fs::write(&file, text).expect("the directory is writable");
+
+    let seed = RandomState::new().hash_one(());
+    println!("seed {seed}");
+    let arguments = format!("--nemesis kill,partition --time-limit 60 --seed {seed}");
+    code_and_last_line(&run_service(folder.path(), &file, &arguments))
+}
+
+#[test]
+#[ignore = "exhaustive: run by .ci/long"]
+fn documented_command_passes_a_correct_replicated_service() {
+    let (code, verdict) = run_quorum_register("none");
+    assert_eq!(code, Some(0), "{verdict}");
+}
+
+#[test]
+#[ignore = "exhaustive: run by .ci/long"]
+fn documented_command_catches_stale_reads_of_a_deposed_leader() {
+    let (code, verdict) = run_quorum_register("stale-leader");
+    assert_eq!(code, Some(1), "{verdict}");
+}
+
+#[test]
+#[ignore = "exhaustive: run by .ci/long"]
+fn documented_command_catches_a_service_that_stores_nothing_on_disk() {
+    let (code, verdict) = run_quorum_register("memory");
+    assert_eq!(code, Some(1), "{verdict}");
 }
 
 /// Tests a service from `jepsen/services` under partitions, and checks the exit code.

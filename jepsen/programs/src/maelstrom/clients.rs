@@ -31,6 +31,8 @@ struct InFlightRequest {
     id: i64,
     request: ClientRequest,
     deadline: u64,
+    /// Whether the node has been killed or paused since the request was sent, or already was.
+    is_interrupted: bool,
 }
 
 impl MaelstromClient {
@@ -79,11 +81,22 @@ impl MaelstromTest<'_> {
         let mut body = request.body.clone();
         body.insert("msg_id".to_owned(), id.into());
         let is_ready = self.nodes[node].is_ready;
-        self.clients[client].in_flight = Some(InFlightRequest { id, request, deadline });
+        let is_interrupted = self.nodes[node].is_paused;
+        self.has_sent_update |= request.is_update();
+        self.clients[client].in_flight =
+            Some(InFlightRequest { id, request, deadline, is_interrupted });
         if is_ready {
             self.send(Message::new(&self.clients[client].name.clone(), &name, body));
         } else {
             self.complete(client, Completion::Fail(format!("{name} is not running")));
+        }
+    }
+
+    /// Records that `node` cannot be expected to answer the requests that are in flight.
+    pub(super) fn interrupt_requests_to(&mut self, node: usize) {
+        let clients = self.clients.iter_mut().filter(|client| client.node == node);
+        for in_flight in clients.filter_map(|client| client.in_flight.as_mut()) {
+            in_flight.is_interrupted = true;
         }
     }
 
@@ -152,9 +165,19 @@ impl MaelstromTest<'_> {
     }
 
     fn complete(&mut self, client: usize, completion: Completion) {
-        let Some(InFlightRequest { request, .. }) = self.clients[client].in_flight.take() else {
+        let Some(InFlightRequest { request, is_interrupted, .. }) =
+            self.clients[client].in_flight.take()
+        else {
             return;
         };
+        match completion {
+            Completion::Ok(_) if request.is_update() => self.update_count += 1,
+            Completion::Info(_) if is_interrupted => {
+                self.interrupted_processes.insert(self.clients[client].process);
+            }
+            _ => {}
+        }
+
         let (event_type, value, error) = match completion {
             Completion::Ok(value) => (EventType::Ok, value, None),
             Completion::Fail(error) => (EventType::Fail, request.value, Some(error)),

@@ -1,7 +1,7 @@
 //! Runs a Maelstrom test.
 //!
 //! ```text
-//!   spawn -> init -> (topology) -> workload and faults -> heal -> final requests -> check
+//!   spawn -> init -> (topology) -> workload and faults -> heal -> final requests and update -> check
 //! ```
 //!
 //! [`MaelstromTest`] drives the nodes, clients, network and clock from a single-threaded event
@@ -21,7 +21,7 @@ mod phases;
 mod results;
 mod setup;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,12 +34,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sixbells_checker::command::BadArguments;
 use sixbells_checker::history::{Event, EventType, Process, Value};
 use sixbells_checker::outln;
-use sixbells_checker::report::Exit;
+use sixbells_checker::report::{Check, Exit};
 
 use self::clients::MaelstromClient;
 use self::results::TracedMessage;
 pub(crate) use self::results::{
     check_availability, explain_unknown, missing_fault, replay_command, save_artifacts,
+    unknown_check,
 };
 use self::setup::SetupRequest;
 use crate::builtin_services::Services;
@@ -110,6 +111,13 @@ struct MaelstromTest<'a> {
     pending_setup: BTreeMap<i64, SetupRequest>,
     last_msg_id: i64,
     events: Vec<Event>,
+    /// See [`History::interrupted`](crate::workload::History::interrupted).
+    interrupted_processes: BTreeSet<u64>,
+    has_sent_update: bool,
+    /// The number of updates that have succeeded.
+    update_count: u64,
+    /// The signs that the nodes have not recovered from the faults.
+    liveness_failures: Vec<Check>,
     trace: Vec<TracedMessage>,
     /// The number of messages routed to nodes, which supplies each envelope's `id`.
     last_envelope_id: u64,
@@ -171,6 +179,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         pending_setup: BTreeMap::new(),
         last_msg_id: 0,
         events: Vec::new(),
+        interrupted_processes: BTreeSet::new(),
+        has_sent_update: false,
+        update_count: 0,
+        liveness_failures: Vec::new(),
         trace: Vec::new(),
         last_envelope_id: 0,
     };
@@ -231,7 +243,8 @@ impl MaelstromTest<'_> {
             self.run_until(self.clock.now() + secs_to_nanos(REPLY_TIMEOUT_SECS))?;
         }
         *quiesced_at = self.clock.now();
-        self.run_final_requests()
+        self.run_final_requests()?;
+        self.run_final_update()
     }
 
     /// Runs the event loop until the clock reaches `deadline`.

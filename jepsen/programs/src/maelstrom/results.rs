@@ -20,6 +20,7 @@ use sixbells_checker::{Explanation, Verdict};
 use super::{Abort, MaelstromTest, NodeFailure};
 use crate::message::{Message, to_history_value};
 use crate::nemesis::Fault;
+use crate::network::Network;
 use crate::options::Options;
 use crate::store::RunFolder;
 use crate::workload::History;
@@ -125,11 +126,13 @@ impl MaelstromTest<'_> {
             }
             Some(Abort::Interrupted) => report.failures.push("the test was interrupted".to_owned()),
             None => {
-                let history = History { operations: &operations, clock, quiesced_at };
+                let interrupted = &self.interrupted_processes;
+                let history = History { operations: &operations, clock, quiesced_at, interrupted };
                 report.checks = self.workload.check_history(&history);
                 if let verdict @ Verdict::Unknown { .. } = stats.verdict() {
                     report.checks.push(check("stats", verdict));
                 }
+                report.checks.append(&mut self.liveness_failures);
                 report.checks.extend(check_availability(self.options, &stats));
                 self.report_ineffective_faults(&mut report);
             }
@@ -186,17 +189,31 @@ impl MaelstromTest<'_> {
     /// Reports a requested fault that was never injected, or that had no effect.
     fn report_ineffective_faults(&self, report: &mut Report) {
         if let Some(missing) = missing_fault(&self.events, &self.options.nemesis) {
-            report.gaps.push(missing);
-        } else if self.options.nemesis.contains(&Fault::Partition) && self.network.dropped == 0 {
-            if self.network.peer_messages == 0 {
-                let note = "the nodes sent no messages to each other, so partitions had no effect";
-                report.notes.push(note.to_owned());
+            return report.gaps.push(missing);
+        }
+
+        let Network { dropped, peer_messages, delayed, server_messages, .. } = self.network;
+        for (fault, affected, sent) in
+            [(Fault::Partition, dropped, peer_messages), (Fault::Delay, delayed, server_messages)]
+        {
+            if !self.options.nemesis.contains(&fault) || affected > 0 {
+                continue;
+            }
+            let name = fault.name();
+            if sent == 0 {
+                let note =
+                    format!("the nodes sent no messages to each other, so {name}s had no effect");
+                report.notes.push(note);
             } else {
-                let gap = "no partition dropped a message: increase --time-limit or --rate";
-                report.gaps.push(gap.to_owned());
+                let gap = format!("no {name} affected a message: increase --time-limit or --rate");
+                report.gaps.push(gap);
             }
         }
     }
+}
+
+pub(crate) fn unknown_check(name: &str, why: String) -> Check {
+    Check { name: name.to_owned(), verdict: Verdict::Unknown { why }, details: Json::Null }
 }
 
 /// Checks the success ratio against `--availability`, if that flag is set.

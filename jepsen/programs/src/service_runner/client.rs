@@ -32,6 +32,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value as Json, json};
 use sixbells_checker::history::{Completion, Value};
+use ureq::http::{Request, Response};
 
 use super::model::Model;
 use super::placeholders::Placeholders;
@@ -172,17 +173,31 @@ impl<'a> ServiceClient<'a> {
         let body = request.body.as_deref().map(|body| placeholders.expand(body));
         let method =
             request.method.as_deref().unwrap_or(if body.is_some() { "POST" } else { "GET" });
-        let builder = ureq::http::Request::builder().method(method).uri(uri);
+        let builder = Request::builder().method(method).uri(uri);
+        // Following a redirect would turn an update into a GET, whose success says nothing about it.
+        let follows_redirects = method == "GET" && !request.classifies_redirects();
         let mut response = match body {
             Some(body) => {
-                self.agent.run(builder.header("content-type", "application/json").body(body)?)?
+                let builder = builder.header("content-type", "application/json");
+                self.run(builder.body(body)?, follows_redirects)?
             }
-            None => self.agent.run(builder.body(())?)?,
+            None => self.run(builder.body(())?, follows_redirects)?,
         };
         Ok(HttpResponse {
             status: response.status().as_u16(),
             body: response.body_mut().read_to_string()?,
         })
+    }
+
+    fn run(
+        &self,
+        request: Request<impl ureq::AsSendBody>,
+        follows_redirects: bool,
+    ) -> Result<Response<ureq::Body>, ureq::Error> {
+        if follows_redirects {
+            return self.agent.run(request);
+        }
+        self.agent.run(self.agent.configure_request(request).max_redirects(0).build())
     }
 
     /// Sends a request to the client program, starting the program if necessary.

@@ -10,6 +10,8 @@
 //! - [`ServiceProcess`] manages one node.
 //! - [`Proxies`] proxies the traffic between nodes, to partition or delay it.
 //! - [`ServiceClient`] executes operations over HTTP or through the user's client program.
+//! - [`Outages`] notices a kill or pause that has no effect.
+//! - [`final_requests`] checks that the service has recovered.
 //!
 //! # Invariants
 //!
@@ -19,9 +21,12 @@
 //! - No process outlives the test.
 
 mod client;
+mod final_requests;
 mod model;
+mod outage;
 mod placeholders;
 mod process;
+mod procfs;
 mod proxy;
 mod request;
 mod service_file;
@@ -29,7 +34,7 @@ mod service_file;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
@@ -38,15 +43,14 @@ use rand::RngExt;
 use serde_json::json;
 use sixbells_checker::Verdict;
 use sixbells_checker::command::BadArguments;
-use sixbells_checker::history::{
-    Clock, Completion, Event, EventType, Operation, Outcome, Recorder, Value, pairing,
-};
+use sixbells_checker::history::{Clock, Completion, Operation, Outcome, Recorder, Value, pairing};
 use sixbells_checker::report::{Check, Exit, Report};
 use sixbells_checker::stats::Stats;
 use sixbells_checker::terminal::ColorChoice;
 use sixbells_checker::{errln, outln};
 
 use self::client::ServiceClient;
+use self::outage::Outages;
 use self::placeholders::Placeholders;
 use self::process::ServiceProcess;
 use self::proxy::Proxies;
@@ -61,14 +65,14 @@ use crate::time::{nanoseconds, secs_to_nanos};
 /// How long the service may take to become ready, at startup and after the last fault.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of failed final reads after which a key is skipped on that node.
-const FAILURES_MAX: usize = 3;
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A few connections lose their owner by chance, for example when a node cancels a request.
+const OWNERLESS_CONNECTIONS_MAX: u64 = 10;
 
 /// The running cluster under test.
 struct ServiceTest<'a> {
     file: &'a ServiceFile,
     nodes: Vec<ServiceProcess>,
+    outages: Arc<[Outages]>,
     proxies: Proxies,
     /// Each node's placeholder values, such as its ports and data directory.
     placeholders: Vec<Placeholders>,
@@ -88,6 +92,11 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
                       node that opened a connection; remove `partition` from --nemesis";
         return Err(BadArguments(reason.to_owned()).into());
     }
+    if options.nemesis.contains(&Fault::Delay) && !file.has_links() {
+        let reason = "a delay only affects the traffic that passes through the test's proxies: set \
+                      `links` in the service file, or remove `delay` from --nemesis";
+        return Err(BadArguments(reason.to_owned()).into());
+    }
 
     let seed = options.seed.unwrap_or_else(crate::maelstrom::seed_from_clock);
     let replay = crate::maelstrom::replay_command(options, seed);
@@ -105,8 +114,8 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
 
     let clients = options.client_count_for(file.nodes)?;
-    // Reserve one extra worker per node for the final reads.
-    let recorder = Recorder::new((clients + file.nodes) as u64);
+    // Reserve one extra worker per node for the final reads, and one for the final update.
+    let recorder = Recorder::new((clients + file.nodes + 1) as u64);
     let started = Instant::now();
     let mut report = Report {
         subject: folder.path().display().to_string(),
@@ -122,15 +131,17 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
 
     let mut system = ServiceTest::new(&file, folder.path())?;
     let result = system.run_phases(options, seed, clients, &recorder, &interrupted);
-    let bytes = system.proxies.blocked_bytes();
-    let connections = system.proxies.blocked_connections();
+    let events = recorder.events();
+    match crate::maelstrom::missing_fault(&events, &options.nemesis) {
+        Some(gap) => report.gaps.push(gap),
+        None => system.report_fault_effects(&options.nemesis, &mut report),
+    }
     drop(system);
-    let final_read_error = result.unwrap_or_else(|error| {
+    let final_checks = result.unwrap_or_else(|error| {
         report.failures.push(format!("{error:#}"));
-        None
+        Vec::new()
     });
 
-    let events = recorder.events();
     let (clock, operations) = pairing::pair(&events).unwrap_or((Clock::Nanoseconds, Vec::new()));
     report.stats = Stats::from_operations(&operations, clock);
     let capabilities = file.capabilities();
@@ -157,17 +168,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
     report.checks.extend(crate::maelstrom::check_availability(options, &report.stats));
     crate::maelstrom::explain_unknown(&mut report, &events);
-    report.checks.extend(final_read_error.map(|why| check("last reads", Verdict::Unknown { why })));
-
-    report.gaps.extend(crate::maelstrom::missing_fault(&events, &options.nemesis));
-    if options.nemesis.contains(&Fault::Partition) && report.gaps.is_empty() {
-        let note = format!("partitions blocked {bytes} bytes and {connections} new connections");
-        report.notes.push(note);
-        // A service that opens a connection per message may have no blocked bytes at all.
-        if bytes == 0 && connections == 0 {
-            report.gaps.push("no partition blocked any traffic: increase --time-limit".to_owned());
-        }
-    }
+    report.checks.extend(final_checks);
 
     report.took = Some(started.elapsed());
     crate::maelstrom::save_artifacts(&folder, &report, &events, &[])?;
@@ -208,11 +209,57 @@ impl<'a> ServiceTest<'a> {
                 )
             })
             .collect();
-        Ok(Self { file, nodes, proxies, placeholders, leader: 0 })
+        let outages = (0..file.nodes).map(|_| Outages::default()).collect();
+        Ok(Self { file, nodes, outages, proxies, placeholders, leader: 0 })
     }
 
-    /// Starts the nodes, runs the workload under faults, and performs the final reads. Returns an
-    /// explanation if the final value of a key could not be read.
+    /// Reports what the partitions have blocked, and any of the `faults` that had no effect.
+    fn report_fault_effects(&self, faults: &[Fault], report: &mut Report) {
+        if faults.contains(&Fault::Partition) {
+            let bytes = self.proxies.blocked_bytes();
+            let connections = self.proxies.blocked_connections();
+            let note =
+                format!("partitions blocked {bytes} bytes and {connections} new connections");
+            report.notes.push(note);
+            // A service that opens a connection per message may have no blocked bytes at all.
+            if bytes == 0 && connections == 0 {
+                let gap = "no partition blocked any traffic: check `links` in the service file, or \
+                           increase --time-limit";
+                report.gaps.push(gap.to_owned());
+            }
+        }
+
+        let ownerless = self.proxies.ownerless_connections();
+        if ownerless > OWNERLESS_CONNECTIONS_MAX {
+            report.gaps.push(format!(
+                "{ownerless} connections between nodes were closed before their sender could be \
+                 identified, so the partitions cut more links than intended: keep a connection \
+                 open until the receiver has responded or closed it"
+            ));
+        }
+        if faults.contains(&Fault::Delay) && self.proxies.delayed_bytes() == 0 {
+            let gap = "no delay affected any traffic: the nodes must connect to each other on the \
+                       ports {to_1}, {to_2} and so on";
+            report.gaps.push(gap.to_owned());
+        }
+
+        for (index, node) in self.nodes.iter().enumerate() {
+            let Some(fault) = self.outages[index].ineffective_fault() else { continue };
+            // A client program may have failed over to another node.
+            let port = self.placeholders[index].get(&self.file.ports[0]).parse().unwrap_or(0);
+            if self.file.client.is_none() || node.has_foreign_listener(port) {
+                report.gaps.push(format!(
+                    "{} answered requests during a {}: the server must be the `start` command or \
+                     its descendant, which rules out `docker run` and daemons",
+                    node.name(),
+                    fault.name()
+                ));
+            }
+        }
+    }
+
+    /// Starts the nodes, runs the workload under faults, and sends the final requests. Returns a
+    /// check for each kind of final request that did not succeed.
     fn run_phases(
         &mut self,
         options: &Options,
@@ -220,7 +267,7 @@ impl<'a> ServiceTest<'a> {
         clients: usize,
         recorder: &Arc<Recorder>,
         interrupted: &AtomicBool,
-    ) -> anyhow::Result<Option<String>> {
+    ) -> anyhow::Result<Vec<Check>> {
         for index in 0..self.nodes.len() {
             self.nodes[index].start()?;
             self.proxies.set_node_pids(self.nodes.iter().map(ServiceProcess::pid).collect());
@@ -233,9 +280,13 @@ impl<'a> ServiceTest<'a> {
         let file = self.file;
         let capabilities = self.file.capabilities();
         let placeholders = self.placeholders.clone();
+        let outages = self.outages.clone();
+        let fastest_round = AtomicU64::new(0);
         scope(|threads| {
             for number in 0..clients {
                 let stop = &stop;
+                let fastest_round = &fastest_round;
+                let outages = &outages[file.node_for_client(number)];
                 let placeholders = &placeholders[file.node_for_client(number)];
                 let recorder = recorder.clone();
                 threads.spawn(move || {
@@ -251,10 +302,15 @@ impl<'a> ServiceTest<'a> {
                         sleep(Duration::from_nanos(secs_to_nanos(
                             pacing_rng.random_range(0.0..2.0) / rate,
                         )));
+                        generator.catch_up(fastest_round.load(Ordering::Relaxed));
                         let invocation = capabilities.translate(generator.next_operation());
+                        fastest_round.fetch_max(generator.round(), Ordering::Relaxed);
+
                         worker.invoke(invocation.f, invocation.value());
+                        let sent_at = Instant::now();
                         let outcome = client.invoke(&invocation);
                         if let Completion::Ok(value) = &outcome {
+                            outages.on_answer(sent_at);
                             generator.observe(register_value(invocation.f, value));
                         }
                         worker.complete(outcome, Some(node.clone()), None);
@@ -268,7 +324,8 @@ impl<'a> ServiceTest<'a> {
         })?;
 
         self.wait_until_ready(interrupted)?;
-        Ok(self.run_final_reads(clients, recorder))
+        let unused_key = (fastest_round.into_inner() + 1) * workload.concurrency;
+        Ok(self.run_final_requests(clients, unused_key.try_into()?, recorder, interrupted))
     }
 
     /// Injects and heals faults until the time limit, then heals the last one.
@@ -279,7 +336,7 @@ impl<'a> ServiceTest<'a> {
         recorder: &Recorder,
         interrupted: &AtomicBool,
     ) -> anyhow::Result<()> {
-        let interval = secs_to_nanos(options.nemesis_interval());
+        let interval = secs_to_nanos(options.nemesis_interval(self.nodes.len()));
         let mut nemesis = Nemesis::new(rng(seed, 3), options.nemesis.clone(), interval);
         let started = Instant::now();
         let end = secs_to_nanos(options.time_limit);
@@ -332,14 +389,19 @@ impl<'a> ServiceTest<'a> {
                 }
                 Fault::Partition
             }
-            NemesisStep::Kill(node) => {
-                fields.push(("nodes", Value::Vector(vec![text(&format!("n{}", node + 1))])));
-                self.nodes[node].kill();
+            NemesisStep::Kill(nodes) => {
+                let names = nodes.iter().map(|node| text(&self.nodes[*node].name()));
+                fields.push(("nodes", Value::Vector(names.collect())));
+                for node in nodes {
+                    self.nodes[node].kill();
+                    self.outages[node].begin(Fault::Kill, Instant::now());
+                }
                 Fault::Kill
             }
             NemesisStep::Pause(node) => {
                 fields.push(("nodes", Value::Vector(vec![text(&format!("n{}", node + 1))])));
                 self.nodes[node].pause();
+                self.outages[node].begin(Fault::Pause, Instant::now());
                 Fault::Pause
             }
             NemesisStep::Delay => {
@@ -350,6 +412,7 @@ impl<'a> ServiceTest<'a> {
                 self.proxies.set_cut_links(BTreeSet::new());
                 self.proxies.set_delay(Duration::ZERO);
                 for index in 0..self.nodes.len() {
+                    self.outages[index].end();
                     self.nodes[index].heal()?;
                     self.proxies
                         .set_node_pids(self.nodes.iter().map(ServiceProcess::pid).collect());
@@ -394,61 +457,6 @@ impl<'a> ServiceTest<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Reads every key through each node that serves clients, and drains queues.
-    ///
-    /// Returns an explanation if no node could read a key that was written, because its data may be
-    /// lost.
-    fn run_final_reads(&self, clients: usize, recorder: &Arc<Recorder>) -> Option<String> {
-        let events = recorder.events();
-        let key = |event: &Event| as_int(event.value.as_pair()?.0);
-        let keys: BTreeSet<i64> = events.iter().filter_map(key).collect();
-        let updates =
-            events.iter().filter(|event| event.event_type == EventType::Ok && event.f != "read");
-        let mut unread: BTreeMap<i64, String> =
-            updates.filter_map(key).map(|key| (key, String::new())).collect();
-
-        for (number, node) in (clients as u64..).zip(self.file.client_nodes()) {
-            let placeholders = &self.placeholders[node];
-            let mut client = ServiceClient::new(self.file, placeholders.clone());
-            let mut worker = recorder.worker(number);
-            for key in &keys {
-                let invocation = self.file.capabilities().final_read(*key);
-                let mut failures = 0;
-                // Bound the loop, because a faulty queue may never become empty.
-                for _ in 0..=events.len() {
-                    worker.invoke(invocation.f, invocation.value());
-                    let completion = client.invoke(&invocation);
-                    let should_repeat = match &completion {
-                        Completion::Ok(value)
-                            if invocation.f == "dequeue" && *value != invocation.value() =>
-                        {
-                            true
-                        }
-                        Completion::Ok(_) => {
-                            unread.remove(key);
-                            false
-                        }
-                        Completion::Fail(error) | Completion::Info(error) => {
-                            unread
-                                .entry(*key)
-                                .and_modify(|last_error| last_error.clone_from(error));
-                            failures += 1;
-                            sleep(RETRY_DELAY);
-                            failures < FAILURES_MAX
-                        }
-                    };
-                    worker.complete(completion, Some(format!("n{}", node + 1)), None);
-                    if !should_repeat {
-                        break;
-                    }
-                }
-            }
-        }
-
-        let (key, error) = unread.pop_first()?;
-        Some(format!("the final read of key {key} failed, so its data may be lost: {error}"))
     }
 }
 

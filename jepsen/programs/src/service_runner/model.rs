@@ -107,6 +107,17 @@ impl Capabilities {
         self.translate(Invocation { f: "read", key: Some(key), argument: Value::Nil })
     }
 
+    /// Returns an update of `key` that succeeds whatever the key holds. Each `attempt` has its own
+    /// value.
+    pub(super) fn final_update(self, key: i64, attempt: i64) -> Invocation {
+        self.translate(Invocation { f: "write", key: Some(key), argument: attempt.into() })
+    }
+
+    /// Whether an update of a new key would overwrite what the workload has written.
+    pub(super) fn is_single_register(self) -> bool {
+        self.model == Model::Register && !self.has_keys
+    }
+
     /// Returns whether every read was empty despite successful updates, which suggests a mistake in
     /// the service file.
     pub(super) fn reads_are_always_empty(self, operations: &[Operation]) -> bool {

@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use sixbells_checker::command::BadArguments;
 
-use super::proxy::process_tree;
+use super::procfs::{owns_socket, process_tree, socket_inode};
 use crate::node::has_exited;
 use crate::reaper::ReapGuard;
 
@@ -58,6 +58,11 @@ impl ServiceProcess {
     /// Returns the process ID, which is also the process group ID, or 0 if the node is not running.
     pub(super) fn pid(&self) -> u32 {
         self.running.as_ref().map_or(0, Child::id)
+    }
+
+    /// Whether a process other than this node and its descendants is known to listen on `port`.
+    pub(super) fn has_foreign_listener(&self, port: u16) -> bool {
+        socket_inode(port, 0).is_some_and(|inode| !owns_socket(self.pid(), inode))
     }
 
     /// Checks that the node has not exited on its own.

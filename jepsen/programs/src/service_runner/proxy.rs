@@ -10,12 +10,13 @@
 //!   retransmission.
 //! - Each direction is cut and closed independently, so a node that half-closes a connection still
 //!   receives its response.
+//! - A socket that its node has already closed has no owner. Its data waits until no link to the
+//!   destination is cut.
 //!
 //! Dropping [`Proxies`] does not close open connections. They close when the nodes exit, and the
 //! test kills the nodes first.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,6 +25,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
+use super::procfs::{CLOSED_INODE, owns_socket, socket_inode};
 use crate::partition::Link;
 
 /// The interval at which proxy threads poll, for example for a link to heal.
@@ -44,8 +46,20 @@ struct ProxyState {
     node_pids: Mutex<Vec<u32>>,
     blocked_bytes: AtomicU64,
     blocked_connections: AtomicU64,
+    ownerless_connections: AtomicU64,
+    delayed_bytes: AtomicU64,
     delay_ms: AtomicU64,
     is_shut_down: AtomicBool,
+}
+
+/// The sender of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Node(u64),
+    /// The sender has already closed its socket, as after a one-way message.
+    Closed,
+    /// No node is known to own the socket.
+    Other,
 }
 
 /// The proxies of all nodes, and their shared fault settings.
@@ -99,6 +113,15 @@ impl Proxies {
     pub(super) fn blocked_connections(&self) -> u64 {
         self.state.blocked_connections.load(Ordering::Relaxed)
     }
+
+    /// Returns the number of connections that partitions blocked without knowing their sender.
+    pub(super) fn ownerless_connections(&self) -> u64 {
+        self.state.ownerless_connections.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn delayed_bytes(&self) -> u64 {
+        self.state.delayed_bytes.load(Ordering::Relaxed)
+    }
 }
 
 impl Drop for Proxies {
@@ -128,22 +151,23 @@ fn proxy_connection(
     state: &Arc<ProxyState>,
 ) {
     let Ok(proxy) = downstream.local_addr() else { return };
-    // Retry, because a node that has just started may not be registered yet.
-    let from = (0..OWNER_LOOKUP_ATTEMPTS).find_map(|_| {
-        let owner = socket_owner(source.port(), proxy.port(), state);
-        if owner.is_none() {
-            sleep(POLL_INTERVAL);
-        }
-        owner
-    });
-    let forward_link = from.filter(|from| *from != node).map(|from| Link { from, to: node });
+    let source = identify_source(source.port(), proxy.port(), state);
+    let forward_link = match source {
+        Source::Node(from) if from != node => Some(Link { from, to: node }),
+        _ => None,
+    };
     let reverse_link = forward_link.map(|Link { from, to }| Link { from: to, to: from });
+    // A connection without data is only a check that the port is open.
+    let is_ownerless = source == Source::Closed && matches!(downstream.peek(&mut [0]), Ok(1..));
 
     // A TCP handshake needs both directions.
-    let is_blocked =
-        || [forward_link, reverse_link].into_iter().flatten().any(|link| is_cut(state, link));
+    let is_blocked = || {
+        [forward_link, reverse_link].into_iter().flatten().any(|link| is_cut(state, link))
+            || is_ownerless && has_cut_link_to(state, node)
+    };
     if is_blocked() {
         state.blocked_connections.fetch_add(1, Ordering::Relaxed);
+        state.ownerless_connections.fetch_add(u64::from(is_ownerless), Ordering::Relaxed);
     }
     while is_blocked() {
         if state.is_shut_down.load(Ordering::Relaxed) {
@@ -183,6 +207,9 @@ fn forward_loop(mut from: TcpStream, to: TcpStream, link: Option<Link>, state: &
             Ok(0) => break,
             Ok(count) => {
                 let delay = Duration::from_millis(state.delay_ms.load(Ordering::Relaxed));
+                if !delay.is_zero() {
+                    state.delayed_bytes.fetch_add(count as u64, Ordering::Relaxed);
+                }
                 let bytes = chunk[..count].to_vec();
                 // Count here, because a blocked writer only sees later chunks after the link heals.
                 let is_counted = count_if_cut(state, link, &bytes);
@@ -240,57 +267,33 @@ fn is_cut(state: &ProxyState, link: Link) -> bool {
     state.cut_links.lock().unwrap_or_else(PoisonError::into_inner).contains(&link)
 }
 
-/// Returns the inode of the open socket that connects `local_port` to `remote_port`. `table` has
-/// the format of `/proc/net/tcp`.
-///
-/// The local port alone is ambiguous: the kernel shares it between connections to different
-/// destinations, including closed ones in `TIME_WAIT`, which have the inode 0.
-fn socket_inode(table: &str, local_port: u16, remote_port: u16) -> Option<u64> {
-    let port_of = |address: &str| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok();
-    table.lines().skip(1).find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let ports = (port_of(fields.get(1)?)?, port_of(fields.get(2)?)?);
-        let inode: u64 = fields.get(9)?.parse().ok()?;
-        (ports == (local_port, remote_port) && inode != 0).then_some(inode)
-    })
+fn has_cut_link_to(state: &ProxyState, node: u64) -> bool {
+    let cut_links = state.cut_links.lock().unwrap_or_else(PoisonError::into_inner);
+    cut_links.iter().any(|link| link.to == node)
 }
 
 /// Finds the node whose process tree owns the connection from `source_port` to `proxy_port`.
-fn socket_owner(source_port: u16, proxy_port: u16, state: &ProxyState) -> Option<u64> {
-    let node_pids = state.node_pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let inode = ["/proc/net/tcp", "/proc/net/tcp6"]
-        .iter()
-        .find_map(|path| socket_inode(&fs::read_to_string(path).ok()?, source_port, proxy_port))?;
-    let socket = format!("socket:[{inode}]");
-    let owns_socket = |pid: u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files
-            .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|file| file.to_string_lossy() == socket)
-    };
-    (0..)
-        .zip(node_pids)
-        .find(|(_, node_pid)| process_tree(*node_pid).into_iter().any(owns_socket))
-        .map(|(node, _)| node)
-}
-
-/// Returns the IDs of a process and all its descendants.
-pub(super) fn process_tree(pid: u32) -> Vec<u32> {
-    let mut pids = vec![pid];
-    let mut index = 0;
-    while let Some(pid) = pids.get(index) {
-        let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        let children =
-            tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
-        let children: Vec<u32> = children
-            .flat_map(|pids| {
-                pids.split_whitespace().filter_map(|child| child.parse().ok()).collect::<Vec<_>>()
-            })
-            .collect();
-        pids.extend(children);
-        index += 1;
+fn identify_source(source_port: u16, proxy_port: u16, state: &ProxyState) -> Source {
+    // Retry, because a node that has just started may not be registered yet, and because a read of
+    // the kernel's table can miss a socket.
+    let mut source = Source::Other;
+    for _ in 0..OWNER_LOOKUP_ATTEMPTS {
+        let previous = std::mem::replace(&mut source, Source::Other);
+        match socket_inode(source_port, proxy_port) {
+            // An earlier connection between these ports may have hidden this one, so look twice.
+            Some(CLOSED_INODE) if previous == Source::Closed => return Source::Closed,
+            Some(CLOSED_INODE) => source = Source::Closed,
+            Some(inode) => {
+                let pids = state.node_pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                if let Some((node, _)) = (0..).zip(pids).find(|(_, pid)| owns_socket(*pid, inode)) {
+                    return Source::Node(node);
+                }
+            }
+            None => {}
+        }
+        sleep(POLL_INTERVAL);
     }
-    pids
+    source
 }
 
 #[cfg(test)]
@@ -327,19 +330,19 @@ mod tests {
         (proxies, client, accepted)
     }
 
-    /// A connection that is attributed to no node would bypass every partition.
+    /// The socket of a one-way message is closed before the proxy can find its owner.
     #[test]
-    fn socket_is_found_among_others_with_the_same_local_port() {
-        let table = "\
-sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
-0: 0200007F:A000 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 11
-1: 0100007F:A000 0100007F:B001 06 00000000:00000000 03:00001000 00000000 0 0 0
-2: 0100007F:A000 0100007F:B002 01 00000000:00000000 00:00000000 00000000 0 0 12
-3: 0200007F:A000 0100007F:B000 06 00000000:00000000 03:00001000 00000000 0 0 0
-4: 0100007F:A000 0100007F:B000 01 00000000:00000000 00:00000000 00000000 0 0 13
-";
-        assert_eq!(socket_inode(table, 0xA000, 0xB000), Some(13));
-        assert_eq!(socket_inode(table, 0xA000, 0xB001), None);
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+    fn message_from_a_closed_socket_waits_for_the_link_to_heal() {
+        let (server, proxies) = server();
+        proxies.set_node_pids(Vec::new());
+        proxies.set_cut_links(BTreeSet::from([Link { from: 1, to: 0 }]));
+        let address = (Ipv4Addr::LOCALHOST, proxies.port(0));
+        TcpStream::connect(address).unwrap().write_all(b"once").unwrap();
+
+        wait_until(|| proxies.ownerless_connections() == 1);
+        proxies.set_cut_links(BTreeSet::new());
+        assert_eq!(std::io::read_to_string(server.accept().unwrap().0).unwrap(), "once");
     }
 
     #[test]

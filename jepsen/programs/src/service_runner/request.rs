@@ -113,6 +113,11 @@ impl RequestSpec {
         }
     }
 
+    /// Whether the service file gives a meaning to a redirect.
+    pub(super) fn classifies_redirects(&self) -> bool {
+        self.status.keys().any(|status| status.starts_with('3'))
+    }
+
     /// Returns an error message if the response lacks the content that the service file requires.
     fn missing_content(&self, response: &HttpResponse) -> Option<String> {
         let pattern =

@@ -170,6 +170,11 @@ impl ServiceFile {
         }
     }
 
+    /// Whether the nodes' traffic can pass through the proxies.
+    pub(super) fn has_links(&self) -> bool {
+        self.links.is_some()
+    }
+
     /// Returns a warning if a proxy placeholder is used although `links` is not set.
     pub(super) fn warning(&self) -> Option<String> {
         let links = (1..=self.nodes)

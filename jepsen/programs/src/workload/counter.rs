@@ -79,7 +79,9 @@ impl Workload for CounterWorkload {
         let number = |value: &Value| if let Value::Int(number) = value { *number } else { 0 };
         let mut sum = 0;
         let mut unknown_sums = BTreeSet::from([0]);
-        for add in history.operations.iter().filter(|add| add.f == "add") {
+        // The update that ends the test follows the final reads.
+        let adds = history.operations.iter().filter(|add| add.f == "add");
+        for add in adds.filter(|add| add.invoked < history.quiesced_at) {
             match add.outcome {
                 Outcome::Ok => sum += number(&add.input),
                 Outcome::Fail => {}

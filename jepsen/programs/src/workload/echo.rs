@@ -11,7 +11,8 @@ use sixbells_checker::report::Check;
 use super::{ClientRequest, History, Workload, check, describe_process, field, invalid};
 use crate::message::{Body, body, to_history_value};
 
-/// Sends a distinct payload in each request, and checks that no echo is wrong or missing.
+/// Sends a distinct payload in each request, and checks that no echo is wrong or missing. Only a
+/// node that is killed or paused may miss one.
 #[derive(Debug, Default)]
 pub(super) struct EchoWorkload {
     sent: u64,
@@ -42,7 +43,7 @@ impl Workload for EchoWorkload {
         let mismatch = history.operations.iter().find(|echo| match echo.outcome {
             Outcome::Ok => echo.value != echo.input,
             Outcome::Fail => false,
-            Outcome::Info => true,
+            Outcome::Info => !history.interrupted.contains(&echo.process),
         });
         let verdict = match mismatch {
             None => Verdict::Valid { operations: history.operations.len(), partitions: 1 },

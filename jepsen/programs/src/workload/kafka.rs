@@ -293,7 +293,10 @@ impl Workload for KafkaWorkload {
                     position,
                     &request.body.get("msg").cloned().unwrap_or_default(),
                 );
-                self.acknowledged.push((key, position));
+                // No poll follows the update that ends the test.
+                if self.polls_before_final.is_none() {
+                    self.acknowledged.push((key, position));
+                }
 
                 let mut result = request
                     .value
@@ -411,7 +414,12 @@ mod tests {
             workload.record_poll(0, &json!({ "k0": std::mem::take(&mut remaining) })).unwrap();
         }
         workload
-            .check_history(&History { operations: &[], clock: Clock::Nanoseconds, quiesced_at: 0 })
+            .check_history(&History {
+                operations: &[],
+                clock: Clock::Nanoseconds,
+                quiesced_at: 0,
+                interrupted: &BTreeSet::new(),
+            })
             .remove(0)
     }
 

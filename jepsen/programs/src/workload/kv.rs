@@ -23,18 +23,24 @@ const CHECK_BYTES_MAX: usize = 1 << 30;
 #[derive(Debug)]
 pub(super) struct LinKvWorkload {
     workers: Vec<RegisterWorker>,
+    /// The round of the fastest worker.
+    round: u64,
 }
 
 impl LinKvWorkload {
     pub(super) fn new(config: &WorkloadConfig) -> Self {
         let workload = RegisterWorkload::new(config.seed, config.clients as u64);
-        Self { workers: (0..config.clients as u64).map(|number| workload.worker(number)).collect() }
+        let workers = (0..config.clients as u64).map(|number| workload.worker(number)).collect();
+        Self { workers, round: 0 }
     }
 }
 
 impl Workload for LinKvWorkload {
     fn next_request(&mut self, client: usize, _rng: &mut SmallRng) -> ClientRequest {
+        self.workers[client].catch_up(self.round);
         let invocation = self.workers[client].next_operation();
+        self.round = self.workers[client].round();
+
         let key = invocation.key.unwrap_or(0);
         let (f, argument) = match (invocation.f, &invocation.argument) {
             // A `cas` needs an expected value. Until the client has seen one, it writes instead.

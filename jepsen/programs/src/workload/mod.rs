@@ -99,6 +99,15 @@ pub(crate) struct ClientRequest {
     pub(crate) body: Body,
 }
 
+impl ClientRequest {
+    /// Whether the request changes the data, and should succeed whatever that data is.
+    pub(crate) fn is_update(&self) -> bool {
+        let operations = self.body.get("txn").and_then(Json::as_array);
+        matches!(self.f, "add" | "broadcast" | "send" | "write")
+            || operations.is_some_and(|operations| operations.iter().any(|it| it[0] != "r"))
+    }
+}
+
 /// The recorded history of a completed test.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct History<'a> {
@@ -106,6 +115,8 @@ pub(crate) struct History<'a> {
     pub(crate) clock: Clock,
     /// The start of the final requests, after faults were healed and nodes had time to converge.
     pub(crate) quiesced_at: u64,
+    /// The processes whose last request has an unknown outcome, and met a killed or paused node.
+    pub(crate) interrupted: &'a BTreeSet<u64>,
 }
 
 /// The generator and checker of one workload.
