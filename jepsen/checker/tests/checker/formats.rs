@@ -807,6 +807,33 @@ fn legacy_encoding_is_rejected_with_a_remedy() {
     assert!(error.starts_with("h:2: ") && error.contains("save it as \"CSV UTF-8\""), "{error}");
 }
 
+const LOG_START: &[u8] = b"12:00:00\tINFO\t[jepsen test runner] jepsen.core: Running test\n";
+
+#[test]
+fn log_needs_utf_8_only_where_the_verdict_depends_on_it() {
+    let trace = b"Caused by: java.io.IOException: Datei f\xfcr das Diagramm fehlt\n";
+    let log_with = |completion: &[u8]| {
+        let invocation = b"INFO jepsen.util - 0\t:invoke\t:read\tnil\nINFO jepsen.util - 0\t";
+        [LOG_START, trace, invocation, completion, b"\n", trace].concat()
+    };
+    let parse =
+        |log: &[u8]| History::from_bytes_with("h", log, Format::Auto, &TimeField::default());
+
+    for completion in [&b":ok\t:read\t1"[..], b":fail\t:read\tnil\t\"Zeit\xfcberschreitung\""] {
+        let log = log_with(completion);
+        assert_eq!(parse(&log).unwrap().events.len(), 2);
+        assert_eq!(Follower::new("h", Format::Auto).push(&log).unwrap().len(), 2);
+    }
+    let error = parse(&log_with(b":ok\t:read\t\"\xfc\"")).unwrap_err().to_string();
+    assert!(error.starts_with("h:4: ") && error.contains("not valid UTF-8"), "{error}");
+}
+
+#[test]
+fn log_without_events_is_an_empty_history() {
+    let history = History::from_bytes_with("h", LOG_START, Format::Auto, &TimeField::default());
+    assert_eq!(history.unwrap().events.len(), 0);
+}
+
 #[test]
 fn placeholder_return_times_are_rejected_with_a_remedy() {
     let parse = |start: &str, end: &str| {

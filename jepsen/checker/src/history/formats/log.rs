@@ -15,9 +15,12 @@
 //!   skipping an event could hide a violation.
 //! - The value of an `:invoke` or `:ok` must be valid EDN, because the verdict depends on it.
 //! - The text after a `:fail`, an `:info` or a nemesis event is informational, and need not be EDN.
+//!   Like a skipped line, it need not be UTF-8, because the JVM logs in the platform's encoding.
 //!   A lone keyword after a client's `:fail` or `:info` is taken as its error.
 //!
 //! This module has no writer, because the format loses fields.
+
+use std::borrow::Cow;
 
 use memchr::memmem;
 use smol_str::SmolStr;
@@ -34,10 +37,33 @@ use crate::history::{Details, Event, EventType, Process};
 /// The logger that Jepsen writes events to.
 const LOGGER: &str = "jepsen.util";
 
-/// Whether any line is a logged event, ignoring lines that start like EDN or JSON.
+/// Whether `text` starts like a Jepsen log, or any line is a logged event. Ignores lines that start
+/// like EDN or JSON.
 pub(crate) fn looks_like_log(text: &str) -> bool {
-    text.lines()
-        .any(|line| !line.trim_start().starts_with(['{', '#']) && split_log_line(line).is_some())
+    let is_data = |line: &str| line.trim_start().starts_with(['{', '#']);
+    text.lines().next().is_some_and(|line| !is_data(line) && is_logged_by_jepsen(line))
+        || text.lines().any(|line| !is_data(line) && split_log_line(line).is_some())
+}
+
+/// Whether `line` has a log level, the name of one of Jepsen's loggers, and a message. An event from
+/// an unexpected logger does not count, because it would be skipped.
+fn is_logged_by_jepsen(line: &str) -> bool {
+    let is_level = |word: &str| ["DEBUG", "INFO", "WARN", "ERROR"].contains(&word);
+    let mut words = line.split_whitespace().skip_while(|word| !is_level(word));
+    let logger = words.find(|word| word.starts_with("jepsen."));
+    let message = logger.and_then(|logger| line.split_once(logger));
+    message.is_some_and(|(_, message)| LogColumns::parse(message).is_none())
+}
+
+/// Replaces the non-ASCII bytes of each line of a log that is not UTF-8, unless the verdict could
+/// depend on them.
+pub(crate) fn mask_foreign_encoding(log: &mut [u8]) {
+    for line in log.split_mut(|byte| *byte == b'\n') {
+        let Cow::Owned(text) = String::from_utf8_lossy(line) else { continue };
+        if split_log_line(&text).is_none_or(|columns| columns.is_informational()) {
+            line.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+        }
+    }
 }
 
 /// Whether `text` is a `history.txt`, whose first line is an event without a logger name.
@@ -158,15 +184,23 @@ impl<'a> LogColumns<'a> {
         Some(Self { process, event_type, rest })
     }
 
+    fn raw_process(&self) -> RawProcess {
+        RawProcess::from_name(self.process.trim_start_matches(':').trim_matches('"'))
+    }
+
+    /// Whether the verdict is independent of the text after the function.
+    fn is_informational(&self) -> bool {
+        matches!(self.event_type, EventType::Fail | EventType::Info)
+            || self.raw_process() == RawProcess::Resolved(Process::Nemesis)
+    }
+
     fn to_event(&self, time_field: &TimeField) -> Result<ParsedEvent, String> {
-        let raw_process =
-            RawProcess::from_name(self.process.trim_start_matches(':').trim_matches('"'));
+        let raw_process = self.raw_process();
         let nemesis = raw_process == RawProcess::Resolved(Process::Nemesis);
         let mut edn = EdnReader::new(self.rest);
         let f = next_value(&mut edn)?.ok_or("the event has no function")?.to_name();
 
-        let is_informational =
-            nemesis || matches!(self.event_type, EventType::Fail | EventType::Info);
+        let is_informational = self.is_informational();
         let (value, error) = match (parse_value_and_error(&mut edn.clone()), is_informational) {
             (Ok((Value::Keyword(error), None)), true) if !nemesis => {
                 (Value::Nil, Some(SmolStr::from(error)))

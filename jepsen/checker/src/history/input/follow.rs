@@ -40,6 +40,7 @@ use crate::history::events::parse_error::ParseError;
 use crate::history::events::process_names::ProcessNames;
 use crate::history::formats::jepsen::EdnEventReader;
 use crate::history::formats::jsonl::JsonEventReader;
+use crate::history::formats::log;
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
@@ -167,6 +168,12 @@ impl Follower {
     fn parse_buffered(&mut self, end: usize, at_eof: bool) -> Result<Vec<Event>, InputError> {
         let has_bom = self.newlines == 0 && self.buffer.starts_with(BYTE_ORDER_MARK);
         let start = if has_bom { BYTE_ORDER_MARK.len() } else { 0 };
+        let lines = &mut self.buffer[start..end];
+        let detect = || Syntax::detect(&String::from_utf8_lossy(lines), self.format);
+        if str::from_utf8(lines).is_err() && self.syntax.unwrap_or_else(detect) == Syntax::Log {
+            log::mask_foreign_encoding(lines);
+        }
+
         let lines = &self.buffer[start..end];
         let text = str::from_utf8(lines).map_err(|error| {
             let valid = &lines[..error.valid_up_to()];

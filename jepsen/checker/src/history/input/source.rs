@@ -8,6 +8,7 @@
 //! produces the error messages. Both paths give identical results. Because of this fallback, only
 //! regular files are streamed, and a pipe is read into memory.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::mem::take;
@@ -25,7 +26,7 @@ use crate::history::events::line_map::LineMap;
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::records::{RecordConverter, RecordLayout, Results};
 use crate::history::formats::syntax::{Format, Syntax};
-use crate::history::formats::table;
+use crate::history::formats::{log, table};
 use crate::history::pairing::{Clock, OperationCollector};
 use crate::history::{Process, Skipped};
 
@@ -311,16 +312,16 @@ impl<'a> DetectedInput<'a> {
 
     /// Parses the input as a single chunk, and reports the first error.
     fn parse_sequential(&self) -> Result<(Batch, ChunkMerger), InputError> {
-        let contents;
-        let bytes = match self.origin {
-            InputLocation::Memory(text) => text,
+        let mut contents = match self.origin {
+            InputLocation::Memory(text) => Cow::Borrowed(text),
             InputLocation::File(path) => {
-                let read = fs::read(path);
-                contents = read.map_err(|error| self.error(0, &error.to_string()))?;
-                &contents
+                Cow::Owned(fs::read(path).map_err(|error| self.error(0, &error.to_string()))?)
             }
         };
-        let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+        if self.syntax == Syntax::Log && str::from_utf8(&contents).is_err() {
+            log::mask_foreign_encoding(contents.to_mut());
+        }
+        let bytes = contents.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&contents);
         let text = str::from_utf8(bytes).map_err(|error| {
             let valid = &bytes[..error.valid_up_to()];
             let line = 1 + memchr::memchr_iter(b'\n', valid).count();
