@@ -1,6 +1,7 @@
 //! Integration tests of the test kit, through its public API and its command line.
 //!
 //! - `closed_pipe`: exit codes when nobody reads the output.
+//! - `commutes`: the check of commutativity declarations.
 //! - `contrast`: the comparison of strong and eventual mode.
 //! - `deleted_guard`: a simulated operator deletes a guard, and then replaces the members.
 //! - `hints`: what the quick run reports about `wake` and `waits_for`.
@@ -13,6 +14,8 @@
 
 #[cfg(test)]
 mod closed_pipe;
+#[cfg(test)]
+mod commutes;
 #[cfg(test)]
 mod contrast;
 #[cfg(test)]

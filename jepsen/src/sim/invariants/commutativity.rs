@@ -1,7 +1,8 @@
 //! Checks a state machine's claims that commands commute.
 //!
 //! The check replays a run's commands in their final order. Whenever two adjacent commands are
-//! declared to commute, it applies them in both orders and compares the states and responses.
+//! declared to commute, it applies them in both orders and compares the states and responses. The
+//! quick run tries many more pairs in the same way.
 //!
 //! Only states that the run reached are tested, so any counterexample is realistic. Passing does
 //! not prove the claim for all states.
@@ -11,10 +12,10 @@ use std::collections::BTreeMap;
 use sixbells::StateMachine;
 
 use crate::{
-    checker::replay::{ApplyTimeline, is_same_result},
+    checker::replay::ApplyTimeline,
     generator::Op,
     machine::instrumented::Numbered,
-    sim::{client::history::Entry, cluster::observer::Subject},
+    sim::{client::history::Entry, cluster::observer::Subject, random::quick::check_pair},
 };
 
 /// The maximum number of pairs tested per run. Each pair costs two clones of the state.
@@ -51,22 +52,10 @@ pub(crate) fn check<S: StateMachine>(
             && Subject::<S>::commutes(&numbered(order[position]), &numbered(*next))
         {
             tested += 1;
-            let apply_pair = |first: &S::Command, second: &S::Command| {
-                let mut state = state.clone();
-                let first = state.apply_at(first.clone(), &at);
-                (first, state.apply_at(second.clone(), &at), Subject::<S>::comparable(&state))
-            };
-            let (a_first, b_second, forward_state) = apply_pair(command, next.1);
-            let (b_first, a_second, swapped_state) = apply_pair(next.1, command);
-            if forward_state != swapped_state
-                || !is_same_result(&(a_first, b_second), &(a_second, b_first))
-            {
-                return Err(format!(
-                    "`commutes` claims that {command:?} and {:?} commute, but swapping them \
-                     changes the state or a response",
-                    next.1
-                ));
-            }
+            // Eventual mode has no timeline, but no two commands have the same order there either.
+            let next_at = contexts.at(position + 1);
+            let next_at = if next_at == at { at.and_order(at.order() + 1) } else { next_at };
+            check_pair(&state, (command, at), (next.1, next_at))?;
         }
 
         state.apply_at((*command).clone(), &at);

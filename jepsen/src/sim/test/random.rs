@@ -87,7 +87,8 @@ impl<S: StateMachine> Test<S> {
     /// Integer overflow panics only in a debug build.
     ///
     /// Also panics if a command or tick forgets to [`wake`](sixbells::At::wake) a query that is
-    /// otherwise woken, or if a guard gives a turn to a command that finds nothing.
+    /// otherwise woken, if a guard gives a turn to a command that finds nothing, or if
+    /// [`commutes`](StateMachine::commutes) is true of two commands whose order matters.
     pub fn quick_run(mut self, seed: u64) {
         assert!(self.options().quick_calls > 0, "`quick_calls` is zero, so nothing was tested");
         let random = self.prepare_generator();
