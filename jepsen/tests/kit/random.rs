@@ -96,6 +96,14 @@ fn assert_finds(test: Test<Shop>, seed: u64, text: &str, methods: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
+fn query_that_panics_fails_a_test_with_its_own_generator() {
+    let test = Test::<Shop>::new(|_| Op::Read(ShopQuery::Owner { id: 1 })).nemesis([Kind::Kill]);
+    let message = panic_message(|| test.nodes([1]).lasting(Duration::from_secs(1)).simulate(0..1));
+    assert!(message.contains("Owner { id: 1 }") && message.contains("fail the read"), "{message}");
+}
+
+#[test]
 fn finds_and_shrinks_common_mistakes() {
     for seed in 0..crate::seed_count(2, 50) {
         let message = panic_message(|| shop_with("add").quick_run(seed));

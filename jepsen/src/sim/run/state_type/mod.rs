@@ -32,7 +32,9 @@ pub(crate) fn check<S: StateMachine>(
     let steps = steps::applied(run, timeline)?;
     let unfinished = steps::unfinished(run, timeline);
 
-    if let Some(message) = panics::find(&steps, &unfinished) {
+    let failed = run.entries.iter().filter(|entry| matches!(entry.ended, Some((_, Err(_)))));
+    let failed = failed.map(|entry| entry.number).collect();
+    if let Some(message) = panics::find(&steps, &unfinished, &failed) {
         return Some(("panic", message));
     }
     check_clones_and_determinism(&steps).or_else(|| {

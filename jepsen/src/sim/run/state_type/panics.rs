@@ -1,7 +1,9 @@
-//! Reproduces a panic in `apply` or `tick`, to show the commands that led to it.
+//! Reproduces a panic in `apply`, `tick` or `query`, to show the commands that led to it.
 //!
 //! A node's own report is written for an operator. It leaves out the command's data, and advises
 //! skipping the command.
+
+use std::collections::BTreeSet;
 
 use sixbells::StateMachine;
 
@@ -11,17 +13,27 @@ use super::steps::{Output, Step};
 const CONTEXT_STEPS: usize = 5;
 
 /// Describes the first of `steps` that panics, or else one of `unfinished` that panics after them.
+///
+/// A query counts only if it is among the `failed` operations, because the cluster may have run it on
+/// a later state.
 pub(super) fn find<S: StateMachine>(
     steps: &[Step<'_, S>],
     unfinished: &[Step<'_, S>],
+    failed: &BTreeSet<u64>,
 ) -> Option<String> {
-    // A panic in a query fails only that read.
-    let changes: Vec<_> = steps.iter().filter(|step| !step.is_query()).collect();
-
+    let mut changes = Vec::new();
     let mut state = S::default();
-    for (index, step) in changes.iter().enumerate() {
+    for step in steps {
+        if step.is_query()
+            && !matches!(step, Step::Operation { number, .. } if failed.contains(number))
+        {
+            continue;
+        }
         if let Output::Panic(message) = step.run(&mut state) {
-            return Some(describe(step, &message, &changes[..index]));
+            return Some(describe(step, &message, &changes));
+        }
+        if !step.is_query() {
+            changes.push(step);
         }
     }
 
@@ -39,10 +51,10 @@ fn describe<S: StateMachine>(
     let mut lines =
         vec![format!("the state machine panicked: {message}"), format!("    in {step}")];
     lines.extend(earlier.iter().rev().take(CONTEXT_STEPS).map(|step| format!("    after {step}")));
-    lines.push(
-        "This panic would stop every node. Reject invalid input in the response instead; see \
+    let effect = if step.is_query() { "fail the read" } else { "stop every node" };
+    lines.push(format!(
+        "This panic would {effect}. Reject invalid input in the response instead; see \
          docs/service.md#panics"
-            .into(),
-    );
+    ));
     lines.join("\n")
 }
