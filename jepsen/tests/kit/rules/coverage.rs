@@ -41,6 +41,39 @@ fn command_that_adds_a_lot_of_state_is_recorded() {
     assert_fails(folder.run(Test::<Shows>::random()), &["probably in `Buy`"]);
 }
 
+#[test]
+fn edit_of_a_retention_limit_is_caught() {
+    static KEPT: AtomicUsize = AtomicUsize::new(0);
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Documents {
+        versions: BTreeMap<String, Vec<(u64, String)>>,
+    }
+
+    #[sixbells::state_machine]
+    impl Documents {
+        pub(crate) fn save(&mut self, name: String, text: String) {
+            let versions = self.versions.entry(name).or_default();
+            versions.push((versions.last().map_or(0, |(number, _)| number + 1), text));
+            versions.drain(..versions.len().saturating_sub(KEPT.load(Relaxed)));
+        }
+
+        pub(crate) fn delete(&mut self, name: &str) {
+            self.versions.remove(name);
+        }
+    }
+
+    for limit in [20, 120] {
+        let folder = Folder::empty();
+        KEPT.store(limit, Relaxed);
+        assert_fails(folder.run(Test::<Documents>::random()), &["in 0.txt. Commit"]);
+        for edited in [limit - 1, limit + 1] {
+            KEPT.store(edited, Relaxed);
+            assert_fails(folder.run(Test::<Documents>::random()), &["probably in `Save`"]);
+        }
+    }
+}
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Vault {
     is_open: bool,

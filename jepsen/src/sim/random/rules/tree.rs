@@ -109,6 +109,15 @@ impl Tree {
         })
     }
 
+    /// Counts the values in the tree. Unlike the encoded size, this does not grow with a counter.
+    pub(super) fn value_count(&self) -> usize {
+        match self {
+            Self::List(items) => 1 + items.iter().map(Self::value_count).sum::<usize>(),
+            Self::Map(entries) => 1 + entries.values().map(Self::value_count).sum::<usize>(),
+            _ => 1,
+        }
+    }
+
     /// Returns the part at `path`.
     pub(super) fn get(&self, path: &[Self]) -> Option<&Self> {
         path.iter().try_fold(self, |tree, key| match (tree, key) {

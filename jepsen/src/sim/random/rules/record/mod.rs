@@ -1,11 +1,12 @@
 //! Chooses the sequences of a new file.
 //!
-//! Plain random sequences repeat the common cases, and miss the rare ones. So three groups share
+//! Plain random sequences repeat the common cases, and miss the rare ones. So four groups share
 //! the file:
 //!
 //! 1. The shortest sequence for each [outcome](effect::Effect::outcome).
 //! 2. Both sides of each of the [`limits`].
-//! 3. Random continuations of the first group, which get the space that the others leave.
+//! 3. [`repetitions`] of the calls that make the state grow.
+//! 4. Random continuations of the first group, which get the space that the others leave.
 //!
 //! Every budget is per method, so that a large service is covered as well as a small one.
 
@@ -14,6 +15,7 @@ mod explorer;
 mod growth;
 mod limits;
 mod relations;
+mod repetitions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -119,6 +121,10 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
         // However large the state is, every method must appear, or the next run would find it new.
         draft.add_until(usize::MAX, &outcomes[..method_count]);
         draft.add_until(draft.bytes + size / 3, &limits);
+        // Long sequences get space of their own, so that they do not crowd out the rare outcomes.
+        let before = draft.bytes;
+        draft.add_until(before + size / 2, &repetitions::find(&self.explorer, &outcomes));
+        let size = size + draft.bytes - before;
         draft.add_until(draft.bytes.midpoint(size), outcomes.iter().chain(&sizes.interleave()));
         for _ in 0..CONTINUATIONS_MAX * shares {
             let Some(prefix) = outcomes.choose(&mut self.rng) else { break };
