@@ -35,6 +35,10 @@ use sixbells::Mode;
 /// The maximum number of attempts to shrink a failing case.
 const SHRINK_ATTEMPTS: u32 = 300;
 
+/// How many plans are drawn, and how many of those are run, to see whether a fault can fire.
+const PLANS_SEARCHED: u64 = 1_000;
+const RUNS_SEARCHED: usize = 30;
+
 /// Run a deterministic simulation of a cluster under faults.
 #[derive(Debug, Args)]
 pub(crate) struct SimArgs {
@@ -121,6 +125,20 @@ impl AnyKind {
             Self::Slow(kind) => kind.name(),
         }
     }
+
+    fn may_fire_in(self, case: &ExtendedCase) -> bool {
+        match self {
+            Self::Basic(kind) => case.base.plan.kinds().any(|planned| planned == kind),
+            Self::Slow(_) => true,
+        }
+    }
+
+    fn has_fired(self, outcome: &RunResult) -> bool {
+        outcome.traces.reached.contains_key(match self {
+            Self::Basic(kind) => kind.reached(),
+            Self::Slow(kind) => kind.coverage_point(),
+        })
+    }
 }
 
 fn nemesis_help() -> String {
@@ -191,10 +209,10 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
         if case.slow.slows_apply() {
             super::require_plant_feature("a case with a slow `apply`")?;
         }
-        return run_case(args, &case);
+        return run_case(args, &case, |_| None);
     }
     match args.seeds {
-        None => run_case(args, &args.draw_case(&campaign, args.seed)),
+        None => run_seed(args, &campaign),
         Some(count) => run_seeds(args, &campaign, count),
     }
 }
@@ -271,8 +289,27 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     Ok(Campaign { frame: constraints, workload: args.workload, planted })
 }
 
-/// Runs one case, and prints its trace hash.
-fn run_case(args: &SimArgs, case: &ExtendedCase) -> anyhow::Result<Exit> {
+/// Runs one seed. A requested fault need not fire in it, so that any seed of a passing sweep can be
+/// replayed, but it must fire in some seed with these options.
+fn run_seed(args: &SimArgs, campaign: &Campaign) -> anyhow::Result<Exit> {
+    run_case(args, &args.draw_case(campaign, args.seed), |outcome| {
+        args.nemesis.iter().filter(|fault| !fault.has_fired(outcome)).find_map(|fault| {
+            let name = fault.name();
+            outln!("{name} did not fire in this seed; trying whether it can in others");
+            let cases = (0..PLANS_SEARCHED).map(|seed| args.draw_case(campaign, seed));
+            let mut cases = cases.filter(|case| fault.may_fire_in(case)).take(RUNS_SEARCHED);
+            let can_fire = cases.any(|case| fault.has_fired(&case.run(None)));
+            (!can_fire).then(|| format!("{name} never fires with these options"))
+        })
+    })
+}
+
+/// Runs one case, and prints its trace hash. `find_gap` may reject a run without a violation.
+fn run_case(
+    args: &SimArgs,
+    case: &ExtendedCase,
+    find_gap: impl FnOnce(&RunResult) -> Option<String>,
+) -> anyhow::Result<Exit> {
     let log = args.trace.as_deref().map(trace_writer).transpose()?;
     let outcome = case.run(log);
     for (what, count) in &outcome.traces.reached {
@@ -289,6 +326,10 @@ fn run_case(args: &SimArgs, case: &ExtendedCase) -> anyhow::Result<Exit> {
     match &outcome.violation {
         Some(_) if args.case.is_some() => report_failure(case, &outcome, None),
         Some(_) => report_failure(case, &outcome, Some(args)),
+        None if let Some(gap) = find_gap(&outcome) => {
+            outln!("seed {seed}: {}: {gap}", styled_verdict("not evidence"));
+            Ok(Exit::HarnessFailure)
+        }
         None => {
             outln!("seed {seed}, {}: {}", case.workload_name(), styled_verdict("valid"));
             Ok(Exit::Valid)
@@ -373,6 +414,11 @@ fn report_coverage(
     }
     let mut gaps = sweep.gaps(&campaign.frame.faults);
     gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.frame));
+    if gaps.is_empty() && campaign.frame.insist {
+        gaps.extend(sweep.unfired(&campaign.frame.faults).map(|kind| {
+            format!("{kind} never fired: run more seeds, or check that there are enough nodes")
+        }));
+    }
     for gap in &gaps {
         outln!("coverage gap: {gap}");
     }

@@ -211,6 +211,28 @@ fn fault_that_never_fires_is_a_coverage_gap() {
     assert!(sweep.table().contains("fault: remove"));
 }
 
+#[test]
+fn requested_fault_that_cannot_fire_is_not_evidence() {
+    for options in [
+        ["--seeds=2", "--nodes=2", "--nemesis=fresh-start", "--time-limit=1"],
+        ["--seed=1", "--nodes=1", "--nemesis=skew", "--time-limit=1"],
+    ] {
+        let (code, output) = sim(&options);
+        assert!(code == Some(255) && output.contains(" never fire"), "{output}");
+    }
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn every_seed_of_a_passing_sweep_passes_alone() {
+    let run = |seeds: &str| sim(&[seeds, "--nodes=1,3", "--nemesis=skew", "--time-limit=2"]);
+    assert_eq!(run("--seeds=4").0, Some(0));
+
+    let replays = Vec::from_iter((0..4).map(|seed| run(&format!("--seed={seed}"))));
+    assert!(replays.iter().all(|(code, _)| *code == Some(0)), "{replays:?}");
+    assert!(replays.iter().any(|(_, output)| output.contains("did not fire")), "{replays:?}");
+}
+
 /// A counter with a choice of typical bugs. Each command selects the bug, because a type per bug
 /// would instantiate the simulator once for each.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -309,8 +309,8 @@ impl Sweep {
     pub fn gaps(&self, faults: &[Kind]) -> Vec<String> {
         let thorough = self.seeds >= THOROUGH_SEEDS_MIN;
         let mut gaps = Vec::new();
-        for kind in faults.iter().filter(|kind| self.hit_count(kind.reached()) == 0) {
-            match self.planned.get(kind) {
+        for kind in self.unfired(faults) {
+            match self.planned.get(&kind) {
                 // A fault cannot fire if all nodes are down when it is due. In a short sweep over
                 // all fault kinds, some rarely planned kind is likely to be that unlucky.
                 Some(1 | 2) if !thorough && self.are_default(faults) => {}
@@ -338,6 +338,11 @@ impl Sweep {
             unexercised.map(|(oracle, _)| format!("the {oracle} check was never exercised")),
         );
         gaps
+    }
+
+    /// Returns those of `faults` that never fired, whether or not a plan included them.
+    pub(crate) fn unfired(&self, faults: &[Kind]) -> impl Iterator<Item = Kind> {
+        faults.iter().copied().filter(|kind| self.hit_count(kind.reached()) == 0)
     }
 
     /// Describes the slowdowns among `kinds` that never fired, although `constraints` and the number
