@@ -11,6 +11,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `world` | Simulates time, randomness, task scheduling, the network and disks |
+//! | `exemptions` | Lists the cases that the checks excuse, and counts their uses |
 //! | `random` | Invents calls to a user's state machine, and tries them without a cluster |
 //! | `plan` | Defines the faults, generates a run's schedule from a seed, and shrinks failures |
 //! | `bug` | Lists the injected bugs that the checks must catch |
@@ -59,6 +60,7 @@ pub mod scenarios;
 #[doc(hidden)]
 pub mod world;
 
+mod exemptions;
 mod random;
 mod summary;
 mod workload;

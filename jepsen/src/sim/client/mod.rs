@@ -9,7 +9,11 @@
 
 pub mod history;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{
@@ -219,6 +223,11 @@ impl<S: StateMachine> Clients<S> {
         let operations = history::typed(&self.record.entries());
         let (_, revoked) = revocations(&operations, order);
         revoked.iter().map(|revoked| revoked.number).collect()
+    }
+
+    /// Returns the numbers of all operations that have been invoked.
+    pub(crate) fn operation_numbers(&self) -> BTreeSet<u64> {
+        self.record.entries().iter().map(|entry| entry.number).collect()
     }
 
     /// Returns a host ID that none of these clients uses.

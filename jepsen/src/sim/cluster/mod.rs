@@ -51,6 +51,7 @@ use super::{
     },
 };
 use crate::machine::digest::digest;
+use crate::sim::exemptions::Exemption;
 
 /// How a host became part of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +75,8 @@ struct HostState<S: StateMachine> {
     was_detached: bool,
     /// The process incarnation that may stop itself, for example because of an injected disk fault.
     expected_exit: Option<u64>,
+    /// The incarnation that may stop itself with a disk error.
+    expected_disk_error: Option<u64>,
     /// A file that was corrupted on purpose. The node must refuse to start.
     corrupt_file: Option<String>,
     kind: HostKind,
@@ -83,6 +86,16 @@ struct HostState<S: StateMachine> {
     final_count: u64,
     /// Whether this disk has ever had all of the other nodes' operations. Eventual mode only.
     has_caught_up: bool,
+}
+
+impl<S: StateMachine> HostState<S> {
+    /// Returns why the current process may stop itself in this way, if it may.
+    fn exemption_for(&self, exit: &NodeExit) -> Option<Exemption> {
+        if self.expected_disk_error == Some(self.incarnation) && exit.is_disk_error() {
+            return Some(Exemption::DiskError);
+        }
+        (self.expected_exit == Some(self.incarnation)).then_some(Exemption::LostNode)
+    }
 }
 
 /// How a cluster is bootstrapped. By default, it starts empty and on the new application version.
@@ -328,6 +341,7 @@ impl<S: StateMachine> Cluster<S> {
             retired: false,
             was_detached: false,
             expected_exit: None,
+            expected_disk_error: None,
             corrupt_file: None,
             kind,
             // Nodes that join later run the new version.
@@ -381,6 +395,13 @@ impl<S: StateMachine> Cluster<S> {
     pub fn expect_exit(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.expected_exit = Some(server.incarnation);
+        }
+    }
+
+    /// Like [`expect_exit`](Self::expect_exit), but allows only an exit that reports a disk error.
+    pub(crate) fn expect_disk_error(&self, node: Host) {
+        if let Some(server) = self.lock().get_mut(&node) {
+            server.expected_disk_error = Some(server.incarnation);
         }
     }
 
@@ -473,6 +494,9 @@ impl<S: StateMachine> Cluster<S> {
             server.incarnation += 1;
             if lost == Some(node) || (server.expected_exit.is_some() && server.disk.is_failing()) {
                 server.expected_exit = Some(server.incarnation);
+            }
+            if server.expected_disk_error.is_some() && server.disk.is_failing() {
+                server.expected_disk_error = Some(server.incarnation);
             }
             (server.disk.clone(), server.incarnation, server.outdated)
         };
@@ -601,11 +625,14 @@ impl<S: StateMachine> Cluster<S> {
         let removed = self.plan.mode == Mode::Strong
             && exit.fault_code() == Some(ErrorCode::Removed)
             && !self.voters().contains(&node);
-        let is_exit_expected =
-            |server: &HostState<S>| server.expected_exit == Some(server.incarnation);
-        let expected = world::panics::explain_exit(node)
-            || removed
-            || self.lock().get(&node).is_some_and(is_exit_expected);
+        let exemption = if world::panics::explain_exit(node) {
+            Some(Exemption::InjectedPanic)
+        } else if removed {
+            Some(Exemption::RemovedNode)
+        } else {
+            self.lock().get(&node).and_then(|server| server.exemption_for(exit))
+        };
+        let expected = exemption.inspect(|exemption| exemption.record()).is_some();
 
         let reason = exit.to_string();
         world::trace("failed", digest(reason.as_str()), || format!("node {node}: {reason}"));

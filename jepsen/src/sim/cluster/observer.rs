@@ -11,7 +11,7 @@ use sixbells::{At, StateMachine, plant::is_trial_replay};
 
 use crate::{
     machine::instrumented::{self, Witness},
-    sim::{Host, Observation, bug::Bug, world},
+    sim::{Host, Observation, bug::Bug, exemptions::Exemption, world},
 };
 
 #[doc(hidden)]
@@ -66,7 +66,11 @@ impl Witness for SimObserver {
     }
 
     fn differs() -> bool {
-        world::is_mixed()
+        let is_mixed = world::is_mixed();
+        if is_mixed {
+            Exemption::MixedResponses.record_once();
+        }
+        is_mixed
     }
 
     fn restored(position: u64, chain: u64) {

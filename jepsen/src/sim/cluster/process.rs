@@ -252,6 +252,12 @@ impl NodeExit {
             Self::StartFailed(_) => None,
         }
     }
+
+    /// Whether the exit is that of a failed disk operation. Only a full disk has a code of its own.
+    pub(crate) fn is_disk_error(&self) -> bool {
+        matches!(self, Self::StartFailed(StartError::Io { .. }))
+            || matches!(self.fault_code(), Some(ErrorCode::DiskFull | ErrorCode::Unknown))
+    }
 }
 
 impl fmt::Display for NodeExit {

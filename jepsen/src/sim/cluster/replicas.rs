@@ -14,6 +14,7 @@ use sixbells::{ErrorCode, StartError, StateMachine, inspect};
 use super::{Cluster, HostKind, address, process::NodeExit};
 use crate::sim::{
     Host, Observation,
+    exemptions::Exemption,
     world::{self, disk::SimDisk},
 };
 
@@ -176,10 +177,12 @@ impl<S: StateMachine> Cluster<S> {
             NodeExit::StartFailed(StartError::Reassigned(_)) => self.kill(host, Duration::ZERO),
             NodeExit::StartFailed(_) if self.is_corrupt(host) => {
                 world::reach("replicas: a corrupt volume was refused, and was emptied");
+                Exemption::LostNode.record();
                 self.mount_empty(position_of(host));
             }
             _ if was_detached && exit.fault_code() == Some(ErrorCode::Removed) => {
                 world::reach("replicas: an old volume stopped, and was emptied");
+                Exemption::RemovedNode.record();
                 self.mount_empty(position_of(host));
             }
             _ => return false,

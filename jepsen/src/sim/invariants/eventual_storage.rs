@@ -10,7 +10,7 @@
 use sixbells::{Config, EventualStatus, StateMachine};
 
 use super::eventual_status::report_violation;
-use crate::sim::cluster::Cluster;
+use crate::sim::{cluster::Cluster, exemptions::Exemption};
 
 /// An allowance for metadata, preallocated segments, and a prefix that is too short to purge.
 const LOG_OVERHEAD_BYTES: u64 = 128 << 10;
@@ -20,7 +20,7 @@ impl<S: StateMachine> Cluster<S> {
     pub(super) fn check_final_writes_are_replicated(&self, statuses: &[EventualStatus]) {
         // Such a node is on a wiped or obsolete disk, or has been removed.
         if self.lost_node().is_some() {
-            return;
+            return Exemption::MissingFinalWrites.record_once();
         }
 
         let are_all_running = statuses.len() == self.active_nodes().len();
@@ -30,6 +30,9 @@ impl<S: StateMachine> Cluster<S> {
                 self.mark_caught_up(peer.id);
             }
             if !self.has_caught_up(peer.id) {
+                if statuses.iter().any(|node| missing_count(node, peer) > node.tentative) {
+                    Exemption::MissingFinalWrites.record_once();
+                }
                 continue;
             }
 

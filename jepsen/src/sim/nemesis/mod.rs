@@ -406,12 +406,12 @@ async fn inject_disk_fault<S: StateMachine>(
     match *fault {
         Fault::SyncFails(fault_target) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            cluster.expect_exit(node);
+            cluster.expect_disk_error(node);
             disk.fail_next_sync();
         }
         Fault::DiskFull(fault_target, bytes) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            cluster.expect_exit(node);
+            cluster.expect_disk_error(node);
             disk.fill(bytes);
             SimRuntime::sleep(duration).await;
             disk.free();

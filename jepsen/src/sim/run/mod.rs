@@ -55,6 +55,7 @@ use super::{
         runtime::{EPOCH, panic_message},
     },
 };
+use crate::sim::exemptions::Exemption;
 use crate::{
     checker::{
         Explanation,
@@ -147,10 +148,15 @@ impl RunObserver {
             Observation::Snapshot { node, name, last, hash: 1.. }
                 if self.ignores_snapshot_bytes =>
             {
+                Exemption::SnapshotBytes.record();
                 let event =
                     Observation::Snapshot { node: *node, name: name.clone(), last: *last, hash: 0 };
                 return self.observe(at, &event);
             }
+            Observation::Truncated { .. } | Observation::Purged { .. } => {
+                Exemption::DiscardedEntries.record();
+            }
+            Observation::Wiped { .. } => Exemption::WipedDisk.record(),
             Observation::Failed { node, reason, expected: false } => {
                 let message = format!("node {node} {reason}");
                 self.failure.get_or_insert(Violation { oracle: "node", at, sentence: message });
@@ -182,6 +188,9 @@ impl RunObserver {
             return;
         }
 
+        if !self.checks_cluster_time {
+            Exemption::ClusterTime.record_once();
+        }
         let previous_time = self.contexts.last().map_or(Time::default(), At::time);
         let known = record(&mut self.contexts);
         let make_violation = |oracle, message| Some(Violation { oracle, at, sentence: message });
@@ -510,7 +519,7 @@ fn check_backups<S: StateMachine>(
         let included_keys = &keys[..keys.partition_point(|key| key.at < backup.asked)];
         let restored = backup.restore(plan.seed ^ index as u64, suite, included_keys);
         let result =
-            restored.and_then(|state| check_restored_state(run_record, contexts, backup, state));
+            restored.and_then(|state| check_restored_state(run_record, contexts, backup, &state));
         result.map_err(|message| format!("after restoring a backup: {message}"))?;
     }
     Ok(())
@@ -522,7 +531,7 @@ fn check_restored_state<S: StateMachine>(
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
     backup: &BackupFile,
-    restored: RestoredState,
+    restored: &RestoredState,
 ) -> Result<(), String> {
     let RunRecord { entries, order, .. } = run_record;
     let position = usize::try_from(restored.applied_commands).unwrap_or(usize::MAX);
@@ -546,10 +555,9 @@ fn check_restored_state<S: StateMachine>(
 
     let mut machine = S::default();
     replay(&mut machine, entries, &order[..position], contexts, |_, _| Ok(()))?;
-    if machine.due().is_some() {
-        // A pending timer may have fired in the new cluster, so the states are not comparable.
-        return Ok(());
-    }
+    let old_ticks = contexts.ticks_before(position).iter();
+    let old_ticks = old_ticks.filter(|tick| tick.index() <= Some(backup.last.index));
+    old_ticks.chain(&restored.ticks).for_each(|tick| machine.tick(tick));
     if digest(Subject::<S>::comparable(&machine)) != restored.digest {
         return Err(format!("the state differs from a replay of the first {position} commands"));
     }

@@ -30,6 +30,7 @@ use crate::{
             AcknowledgedKey, BootstrapOptions, Cluster, admin::UpgradeStep, backups::BackupFile,
             upgrade::OldVersion,
         },
+        exemptions::Exemption,
         invariants::{
             convergence,
             liveness::{eventually, poll_until, wait_for_write, wait_for_write_via},
@@ -60,8 +61,8 @@ pub struct FinalState {
     pub replicas: Vec<Replica>,
     /// The final command order. Set only in eventual mode, which has no Raft log to observe.
     pub order: Vec<u64>,
-    /// The operations for which a node issued a revocation notice. `None` in strong mode, or if a
-    /// disk rollback may have lost notices.
+    /// The operations for which a node issued a revocation notice. Includes those whose notice
+    /// a disk rollback may have lost. `None` in strong mode.
     pub revoked: Option<BTreeSet<u64>>,
     /// The faults that fired.
     pub episodes: Vec<FiredFault>,
@@ -405,7 +406,9 @@ async fn eventual_liveness_phase<S: StateMachine>(
     eventually(not_converged, async || convergence::eventual_members(cluster).await).await?;
 
     let mut notices = std::mem::take(&mut clients.notices);
+    let mut rolled_back_operations = BTreeSet::new();
     for fault in &plan.calm {
+        let earlier_operations = clients.operation_numbers();
         // Collect revocation notices before a scenario that may discard the disk that holds them.
         let preserves_notices = matches!(fault, Fault::Close(_) | Fault::Overruled(_));
         if !preserves_notices {
@@ -436,6 +439,11 @@ async fn eventual_liveness_phase<S: StateMachine>(
             fault => disk_swap::run_scenario(cluster, suite, clients, fault).await,
         };
         done.map_err(|error| format!("{error}: {fault:?}"))?;
+
+        // The scenario copies a converged disk, and then writes only through that node.
+        if fault.kind() == Kind::OlderDisk {
+            rolled_back_operations.extend(&clients.operation_numbers() - &earlier_operations);
+        }
     }
 
     let (order, replicas) =
@@ -443,14 +451,19 @@ async fn eventual_liveness_phase<S: StateMachine>(
     // A node delivers the notices that it took over only after all members have contacted it.
     SimRuntime::sleep(Duration::from_secs(1)).await;
     notices.collect(cluster, &cluster.active_nodes()).await;
-    // An isolated node on a rolled-back disk may have its responses revoked without a notice.
-    let has_disk_rollback = plan.calm.iter().any(|fault| fault.kind() == Kind::OlderDisk);
-    let revoked = if has_disk_rollback {
-        None
-    } else {
-        notices.wait_for(cluster, &clients.revoked_operations(&order)).await;
-        Some(notices.check_unique()?)
-    };
+    let (excused, owed): (Vec<u64>, Vec<u64>) = clients
+        .revoked_operations(&order)
+        .into_iter()
+        .partition(|number| rolled_back_operations.contains(number));
+    notices.wait_for(cluster, &owed).await;
+
+    let mut notified = notices.check_unique()?;
+    for number in excused {
+        if notified.insert(number) {
+            Exemption::RolledBackNotice.record();
+        }
+    }
+    let revoked = Some(notified);
     Ok(FinalState { replicas, order, revoked, converged, applies, ..FinalState::default() })
 }
 

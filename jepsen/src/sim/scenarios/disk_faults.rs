@@ -150,11 +150,11 @@ impl DiskStep {
             DiskFault::KillAfter(operations) => disk.kill_after(operations),
             DiskFault::PowerLoss => cluster.power_off(node, world::now() + DOWNTIME),
             DiskFault::ReadErrorAfter(reads) => {
-                cluster.expect_exit(node);
+                cluster.expect_disk_error(node);
                 disk.fail_read_after(reads);
             }
             DiskFault::StartupReadErrorAfter(reads) => {
-                cluster.expect_exit(node);
+                cluster.expect_disk_error(node);
                 cluster.kill(node, world::now() + DOWNTIME);
                 disk.fail_read_after(reads);
             }

@@ -4,9 +4,9 @@
 //! cluster. The caller checks that the restored state is one that the original had, and that it
 //! includes every write acknowledged before the backup was requested.
 
-use std::{cell::RefCell, rc::Rc};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
-use sixbells::{StateMachine, runtime::AsyncRuntime};
+use sixbells::{At, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
     generator::Suite,
@@ -25,11 +25,16 @@ use crate::{
 };
 
 /// The state of a cluster that was restored from a backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RestoredState {
     pub(crate) applied_commands: u64,
     pub(crate) digest: u64,
+    /// The timer ticks that the new cluster had applied by then.
+    pub(crate) ticks: Vec<At>,
 }
+
+/// The timer ticks of the new cluster, by log index.
+type Ticks = RefCell<BTreeMap<Option<u64>, At>>;
 
 impl BackupFile {
     /// Starts a three-node cluster from this backup, and returns its initial state.
@@ -49,7 +54,12 @@ impl BackupFile {
 
         let failure = Rc::new(RefCell::new(None));
         let failure_slot = failure.clone();
+        let ticks = Rc::<Ticks>::default();
+        let observed_ticks = ticks.clone();
         let observer = Box::new(move |_, event: &Observation| {
+            if let Observation::Ticked { at, .. } = event {
+                observed_ticks.borrow_mut().insert(at.index(), *at);
+            }
             let Observation::Failed { node, reason, expected: false } = event else { return false };
             *failure_slot.borrow_mut() = Some(format!("node {node} {reason}"));
             true
@@ -62,7 +72,8 @@ impl BackupFile {
             ..Settings::default()
         };
 
-        let (result, traces) = World::run(settings, self.run_restored_cluster(&plan, suite, keys));
+        let (result, traces) =
+            World::run(settings, self.run_restored_cluster(&plan, suite, keys, &ticks));
         if let Some((host, message)) = traces.panics.first() {
             return Err(format!("a task on host {host} panicked: {message}"));
         }
@@ -74,6 +85,7 @@ impl BackupFile {
         plan: &Plan,
         suite: &Suite<S>,
         keys: &[AcknowledgedKey],
+        ticks: &Ticks,
     ) -> Result<RestoredState, String> {
         let bootstrap =
             BootstrapOptions { backup: Some(self.path().to_owned()), old_version: None };
@@ -94,11 +106,16 @@ impl BackupFile {
             let restored = members.iter().all(|member| member.applied > Some(self.last));
             (all && restored).then_some(members)
         });
-        let states: Vec<RestoredState> = members
-            .await?
-            .iter()
-            .map(|member| RestoredState { applied_commands: member.position, digest: member.state })
-            .collect();
+        let mut states = Vec::new();
+        for member in members.await? {
+            let applied = member.applied.map(|id| id.index);
+            let ticks = ticks.borrow().range(..=applied).map(|(_, tick)| *tick).collect();
+            states.push(RestoredState {
+                applied_commands: member.position,
+                digest: member.state,
+                ticks,
+            });
+        }
         if states.iter().any(|other| *other != states[0]) {
             return Err(format!("the restored members have different states: {states:?}"));
         }
@@ -108,6 +125,6 @@ impl BackupFile {
         if !keys.is_empty() {
             replay_after_restore(&cluster, suite, &mut clients, keys).await?;
         }
-        Ok(states[0])
+        Ok(states.swap_remove(0))
     }
 }

@@ -236,10 +236,21 @@ impl ClusterModel {
             .map(|(_, voters)| voters.as_slice())
     }
 
+    /// Returns the voter sets of every membership entry that could follow `id` in a leader's log.
+    pub(super) fn voters_following(&self, id: LogId) -> impl Iterator<Item = &[BTreeSet<Host>]> {
+        let after = self.memberships.range((id.index.saturating_add(1), 0)..);
+        after.filter(move |((_, term), _)| *term >= id.term).map(|(_, voters)| voters.as_slice())
+    }
+
     /// Returns the voter sets of every membership entry that any node has written after `index`.
     pub fn voters_after(&self, index: u64) -> impl Iterator<Item = &[BTreeSet<Host>]> {
-        let after = self.memberships.range((index.saturating_add(1), 0)..);
-        after.map(|(_, voters)| voters.as_slice())
+        self.voters_following(LogId { term: 0, index })
+    }
+
+    /// Like [`vouchers`](Self::vouchers), but without the disks that have been wiped since.
+    pub(super) fn holders(&self, id: LogId, hash: u64) -> BTreeSet<Host> {
+        let holders = self.nodes.iter().filter(|(_, it)| it.durable.covers_content(id, hash));
+        holders.map(|(node, _)| *node).collect()
     }
 
     /// Updates the model with an observation.

@@ -17,7 +17,10 @@ use std::collections::BTreeMap;
 use sixbells::storage::Vote;
 
 use super::{ClusterModel, NodeModel, Oracle, describe_vote};
-use crate::sim::world::observation::{Host, Observation};
+use crate::sim::{
+    exemptions::Exemption,
+    world::observation::{Host, Observation},
+};
 
 /// Detects two leaders in one term, double votes and vote regressions.
 #[derive(Debug, Default)]
@@ -51,6 +54,9 @@ impl Oracle for ElectionSafety {
             Observation::Started { node, state, .. } => {
                 let acknowledged = model.account(*node).and_then(NodeModel::promised_vote);
                 check_vote_transition(*node, acknowledged, state.vote)?;
+                if model.account(*node).is_some_and(|it| it.log().state().vote > state.vote) {
+                    Exemption::UnacknowledgedVote.record();
+                }
                 state.vote.map_or(Ok(()), |vote| self.check_single_leader(*node, vote))
             }
             _ => Ok(()),

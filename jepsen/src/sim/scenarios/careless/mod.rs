@@ -24,17 +24,7 @@
 //!   may be needed unless a volume was swapped or a recovery was forced. The remedy for a stalled
 //!   restore does not form an empty cluster.
 //!
-//! # Exemptions
-//!
-//! A cluster may lack a write of another cluster in the two cases that
-//! `docs/runbook.md#two-clusters` describes:
-//!
-//! - No volume took part in founding both, so neither could know of the other.
-//! - One of them began with a forced recovery, which cannot tell a lost node from an unreachable
-//!   one, and its survivor did not have the write.
-//!
-//! For the same reason, a second survivor may be recovered while the first is down or still
-//! starting, or before the faults have ended.
+//! `jepsen/README.md` lists the [exemptions](crate::sim::exemptions) from these checks.
 
 mod backups;
 mod disaster;

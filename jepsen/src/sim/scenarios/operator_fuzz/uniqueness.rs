@@ -6,6 +6,8 @@
 
 use std::ops::RangeInclusive;
 
+use crate::sim::exemptions::Exemption;
+
 /// Identifies a cluster within a scenario. Clusters are numbered from 0 in creation order.
 pub(super) type ClusterIndex = usize;
 
@@ -81,12 +83,18 @@ impl UniquenessChecker {
 
         let generation = self.generation(cluster);
         if generation == 0 {
+            if cluster > 0 {
+                Exemption::NewClusterPositions.record_once();
+            }
             return Ok(());
         }
 
         for (earlier, record) in self.0.iter().enumerate().take(cluster) {
             let Some(seen) = &record.positions else { continue };
             let must_increase = clocks == Clocks::Steady && self.generation(earlier) <= generation;
+            if !must_increase && (first <= *seen.end() || token <= record.token) {
+                Exemption::LowerToken.record_once();
+            }
             if first <= *seen.end() && (must_increase || position >= *seen.start()) {
                 return Err(format!(
                     "cluster {cluster} used positions {first} to {position}, but the earlier \

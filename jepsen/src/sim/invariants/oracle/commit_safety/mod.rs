@@ -6,7 +6,7 @@
 //! # Rules
 //!
 //! - The quorum may come from the membership in effect at the entry, or from any membership written
-//!   after it. The leader uses its latest membership, which the reporting node may not have
+//!   after it in the same or a later term. The leader uses its latest membership, which the reporting node may not have
 //!   received. A joint configuration requires a majority of both voter sets.
 //! - An entry that was compacted into a snapshot counts as durable, and so does one on a disk that
 //!   has since been wiped. Learners do not count towards a quorum.
@@ -18,7 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use sixbells::storage::LogId;
 
 use super::{ClusterModel, NodeModel, Oracle};
-use crate::sim::world::observation::{Host, Observation};
+use crate::sim::{
+    exemptions::Exemption,
+    world::observation::{Host, Observation},
+};
 
 /// Detects commits without a quorum, and changes to committed entries.
 #[derive(Debug, Default)]
@@ -100,8 +103,14 @@ impl CommitSafety {
         };
         self.checks += 1;
         let durable_on = model.vouchers(upto, entry.hash);
-        let mut memberships = std::iter::once(voters).chain(model.voters_after(upto.index));
-        if memberships.any(|voters| is_quorum(&durable_on, voters)) {
+        let mut memberships = std::iter::once(voters).chain(model.voters_following(upto));
+        if let Some(deciding) = memberships.find(|voters| is_quorum(&durable_on, voters)) {
+            if deciding != voters {
+                Exemption::LaterQuorum.record();
+            }
+            if !is_quorum(&model.holders(upto, entry.hash), deciding) {
+                Exemption::WipedQuorum.record();
+            }
             return Ok(());
         }
         Err(format!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{ClusterId, Ledger, Origin};
-use crate::sim::{Host, world};
+use crate::sim::{Host, exemptions::Exemption, world};
 
 /// How long the evidence of another cluster can outlast that cluster.
 const EVIDENCE_TTL: Duration = Duration::from_secs(30);
@@ -17,6 +17,11 @@ impl Ledger {
                 "one setting has recovered two survivors: node {host} was recovered, although node \
                  {first} already had been, and was reachable"
             ));
+        } else if self.clusters.values().any(|cluster| {
+            matches!(cluster.origin, Some(Origin::ForcedRecovery { original: it, survivor })
+                if it == original && survivor != host)
+        }) {
+            Exemption::SecondSurvivor.record();
         }
 
         let last = self.volume_at(host).and_then(|volume| volume.last_at_start);

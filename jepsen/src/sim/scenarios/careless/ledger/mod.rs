@@ -19,7 +19,7 @@ use super::{
     settings::NodeSettings,
     site::FIRST_CLIENT_VALUE,
 };
-use crate::sim::{Host, Observation, SimNetwork, cluster::address, world};
+use crate::sim::{Host, Observation, SimNetwork, cluster::address, exemptions::Exemption, world};
 
 pub(super) type ClusterId = u64;
 
@@ -382,11 +382,20 @@ impl Ledger {
         }
     }
 
-    /// Whether cluster `id` may lack `write`. The module's header lists the exemptions.
+    /// Whether cluster `id` may lack `write`.
     fn may_lack(&self, id: ClusterId, write: &AcknowledgedWrite) -> bool {
+        let clusters = [&self.clusters[&id], &self.clusters[&write.cluster]];
+        if id == write.cluster || !clusters[0].founders.is_disjoint(&clusters[1].founders) {
+            return false;
+        }
+
         // A cluster that began with a forced recovery has no founders, but has `inherited` writes.
-        id != write.cluster
-            && self.clusters[&id].founders.is_disjoint(&self.clusters[&write.cluster].founders)
+        if clusters.iter().any(|it| matches!(it.origin, Some(Origin::ForcedRecovery { .. }))) {
+            Exemption::RecoveryLoss.record_once();
+        } else {
+            Exemption::UnrelatedCluster.record_once();
+        }
+        true
     }
 
     /// Returns the clusters that have acknowledged a write after `since`.

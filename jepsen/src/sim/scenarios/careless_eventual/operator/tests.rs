@@ -68,13 +68,16 @@ fn operator_ends_a_split_in_which_both_sides_have_added_one_id() {
         operator.hosts.is_split = true;
         operator.hosts.stop(1).await?;
         SimRuntime::sleep(Duration::from_secs(2)).await;
-        assert!(operator.request_removal(2, &Request::Remove(1)).await?);
+        assert_eq!(operator.request_removal(2, &Request::Remove(1)).await?, Removal::Done);
         SimRuntime::sleep(Duration::from_secs(1)).await;
 
         operator.hosts.network.cut_both(2, 1);
         operator.hosts.network.cut_both(2, 3);
-        assert!(operator.request_removal(2, &Request::Remove(3)).await?);
-        assert!(operator.request_removal(3, &Request::Recover([2].into())).await?);
+        assert_eq!(operator.request_removal(2, &Request::Remove(3)).await?, Removal::Done);
+        assert_eq!(
+            operator.request_removal(3, &Request::Recover([2].into())).await?,
+            Removal::Done
+        );
         for via in [2, 3] {
             assert_eq!(operator.request(via, Request::Add(1)).await?, Some(Ok(())));
         }
