@@ -14,6 +14,9 @@
 //! Keys are scoped to the customer named in the `X-Customer` header, which your authenticating
 //! proxy should set. Without that header, keys are scoped to the account.
 //!
+//! A payment from another site's page returns 403, because a browser would send it with the
+//! visitor's cookies and network access.
+//!
 //! Health checks are served on the separate `SIXBELLS_ADMIN` port.
 
 use std::{convert::Infallible, time::Duration};
@@ -49,6 +52,11 @@ async fn pay(
     Path((account, amount)): Path<(String, u64)>,
     headers: HeaderMap,
 ) -> Result<String, (StatusCode, String)> {
+    if is_from_foreign_page(&headers) {
+        let reason = "a cross-origin POST needs `Content-Type: application/json`\n";
+        return Err((StatusCode::FORBIDDEN, reason.into()));
+    }
+
     let header = |name| headers.get(name).map(|value| value.as_bytes());
     let (key, customer) = (header("idempotency-key"), header("x-customer"));
     if [key, customer].contains(&Some(b"")) {
@@ -73,6 +81,24 @@ async fn pay(
         Ok(Some(balance)) => Ok(format!("{balance}\n")),
         Ok(None) => Err((StatusCode::CONFLICT, "payment rejected: balance overflow\n".into())),
         Err(error) => Err((http_status(&error), format!("{error}\n"))),
+    }
+}
+
+/// Whether a browser may have sent this for another site's page, without asking this server first.
+/// Check this in every handler that writes. `sixbells::http::Api` does so by itself.
+fn is_from_foreign_page(headers: &HeaderMap) -> bool {
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let media_type = header("content-type").and_then(|value| value.split(';').next());
+    if media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json")) {
+        return false;
+    }
+
+    match (header("sec-fetch-site"), header("origin")) {
+        (Some(site), _) => site != "same-origin" && site != "none",
+        (None, Some(origin)) => {
+            origin.split_once("://").is_none_or(|(_, host)| Some(host) != header("host"))
+        }
+        (None, None) => false,
     }
 }
 

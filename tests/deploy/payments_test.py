@@ -20,9 +20,16 @@ from nodes import Cluster, get, running
 from support import until
 
 
-def pay(http: str, account: str, amount: int, key: str | None = None, customer: str | None = None) -> tuple[int, str]:
+def pay(
+    http: str,
+    account: str,
+    amount: int,
+    key: str | None = None,
+    customer: str | None = None,
+    browser: dict[str, str] | None = None,
+) -> tuple[int, str]:
     headers = {name: value for name, value in {"Idempotency-Key": key, "X-Customer": customer}.items() if value}
-    request = urllib.request.Request(f"http://{http}/pay/{account}/{amount}", data=b"", headers=headers)
+    request = urllib.request.Request(f"http://{http}/pay/{account}/{amount}", data=b"", headers=headers | (browser or {}))
     try:
         with urllib.request.urlopen(request, timeout=20) as answer:
             return answer.status, answer.read().decode().strip()
@@ -61,6 +68,14 @@ def check_key_scoping(cluster: Cluster) -> None:
     assert pay(three, "ada", 500, key="1") == (200, "500"), "a retry"
     assert pay(two, "ada", 9, key="1")[0] == 422, "another amount"
     assert pay(one, "ada", 500, key="1", customer="eve") == (200, "1000"), "another customer"
+
+
+def check_foreign_page_cannot_pay(cluster: Cluster) -> None:
+    http = cluster.http[0]
+    assert pay(http, "page", 1, browser={"Origin": "https://other.example"})[0] == 403
+    assert pay(http, "page", 1, browser={"Origin": "null"})[0] == 403
+    assert pay(http, "page", 1, browser={"Sec-Fetch-Site": "cross-site"})[0] == 403
+    assert pay(http, "page", 1, browser={"Origin": f"http://{http}"}) == (200, "1"), "the service's own page"
 
 
 def check_balance_overflow(cluster: Cluster) -> None:
@@ -117,6 +132,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as dir, running(program, dir, old_variables=True) as cluster:
         check_switch_from_old_variables(cluster)
         check_key_scoping(cluster)
+        check_foreign_page_cannot_pay(cluster)
         check_balance_overflow(cluster)
         check_payments_during_flood(cluster)
 
