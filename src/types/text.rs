@@ -21,6 +21,16 @@ pub(crate) fn format_list(items: impl IntoIterator<Item = impl Display>) -> Stri
     }
 }
 
+/// Formats a duration as "45 s", "53 min", "3 h" or "12 days", rounded down.
+pub(crate) fn format_duration(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Parses the limit of a waiting command, such as `30s`.
 pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
     let invalid = || format!("{text:?} is not a duration; write it like 500ms, 30s, 2m or 1h");

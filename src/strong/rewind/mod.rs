@@ -36,7 +36,7 @@ use crate::{
     storage::{
         Disk, Identity, LogStore, OsDisk, data_dir, markers, open_log, state_record::StateRecord,
     },
-    types::ids::LogId,
+    types::{ids::LogId, text::format_duration},
 };
 
 /// How much of the log to read at a time.
@@ -178,7 +178,8 @@ impl DataCopy {
             ))),
             None if index < self.log.state().first_index() => Err(refusal(format!(
                 "the log has no command at position {position}, because this member has purged \
-                 that part of its log. Try a copy of another member's directory"
+                 that part of its log. Try a copy of another member's directory. {}",
+                self.describe_reach()?
             ))),
             None => Err(refusal(format!(
                 "the log has no command at position {position}. Use a position that `sixbells log` \
@@ -248,6 +249,29 @@ impl DataCopy {
     fn id_at(&self, index: u64) -> Result<Option<LogId>, StartError> {
         let mut records = self.log.read(index..index + 1, u64::MAX).map_err(read_error)?;
         Ok(records.pop().map(|record| record.id))
+    }
+
+    /// Says how far back the log reaches, and how to keep more of it.
+    fn describe_reach(&self) -> Result<String, StartError> {
+        let log = self.log.state();
+        let indexes = log.first_index()..log.last.map_or(0, |last| last.index + 1);
+        let mut times = None;
+        let mut bytes = 0;
+        self.for_each_batch(indexes.clone(), |_, batch| {
+            bytes += batch.proposals().map(|proposal| proposal.command().len()).sum::<usize>();
+            if let Some(time) = batch.time() {
+                times.get_or_insert((time, time)).1 = time;
+            }
+            Ok(())
+        })?;
+
+        Ok(format!(
+            "The log reaches back {}, with {} entries and {} MiB of commands. To reach further next \
+             time, raise `log_keep_entries` and `log_keep_bytes`; see docs/recovery.md#keep-enough-log",
+            format_duration(times.map(|(first, last)| last - first).unwrap_or_default()),
+            indexes.end.saturating_sub(indexes.start),
+            bytes >> 20
+        ))
     }
 
     /// Visits the batches in `range`, and fails if the log lacks any of its entries.

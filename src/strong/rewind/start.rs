@@ -84,8 +84,9 @@ impl DataCopy {
         } else if last.index + 1 < first_index {
             format!(
                 "ends at index {}, but the log starts at index {first_index}. Use a later backup, \
-                 or a member with a longer log. A backup from before a restore cannot be a base",
-                last.index
+                 or a member with a longer log. A backup from before a restore cannot be a base. {}",
+                last.index,
+                self.describe_reach()?
             )
         } else if self
             .lists_other_disk(&mut opened)

@@ -67,6 +67,8 @@ async fn base_must_connect_to_the_log() {
 
     assert_fails(rewind::<1>(&copy, position, None), "snapshot already includes the command");
     assert_fails(rewind::<1>(&copy, position, Some(&too_old)), "Use a later backup");
+    assert_fails(rewind::<1>(&copy, position, Some(&too_old)), "The log reaches back");
+    assert_fails(rewind::<1>(&copy, last.position, None), "`log_keep_bytes`");
     assert_fails(rewind::<1>(&copy, position, Some(&too_new)), "Use an earlier backup");
     assert_fails(rewind::<1>(&copy, position, Some(&rewound)), "written offline");
     assert_fails(rewind::<1>(&copy, position, Some(&saved)), "written offline");
