@@ -456,10 +456,8 @@ fn tcp_backend(
     encryption: Option<Arc<dyn Encryption>>,
 ) -> Result<Arc<dyn ClientBackend>, StartError> {
     let addrs = request::parse_addrs(addrs)?;
-    if let Some(encryption) = &encryption {
-        // A client needs no node name in its certificate.
-        encryption.load_credentials(None)?;
-    }
+    // A client needs no node name in its certificate.
+    let encryption = encryption.map(|settings| settings.open_endpoint(None)).transpose()?;
     crate::telemetry::metric::describe();
     let transport =
         Arc::new(TcpTransport::client(config.cluster.clone()).with_encryption(encryption));

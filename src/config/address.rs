@@ -70,6 +70,13 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
     })
 }
 
+/// Returns the host part of `addr` as it would appear in a certificate.
+pub(crate) fn host(addr: &str) -> &str {
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    host.split('%').next().unwrap_or(host)
+}
+
 /// Returns the port of a normalized address.
 pub(crate) fn port(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
@@ -159,6 +166,17 @@ mod tests {
         ] {
             let error = normalize(input).unwrap_err();
             assert!(error.contains(expected), "{input:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn host_strips_port_and_zone() {
+        for (addr, expected) in [
+            ("bank-1.example:7001", "bank-1.example"),
+            ("10.0.0.1:7001", "10.0.0.1"),
+            ("[fe80::1%eth0]:7001", "fe80::1"),
+        ] {
+            assert_eq!(host(addr), expected);
         }
     }
 

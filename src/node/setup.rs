@@ -502,29 +502,18 @@ impl NodeSetup {
             ))
         })?;
 
-        match &self.encryption {
-            Some(encryption) => {
-                let certified_id = match &self.replica {
-                    Some(replica) if position_of(self.id) == replica.position => replica.position,
-                    _ => self.id,
-                };
-                encryption.load_credentials(Some(member_name(&self.cluster, certified_id)))?;
-                if let Some(addr) = self.advertised_addr() {
-                    encryption.set_advertised_addr(&addr);
-                }
-            }
-            None if !address::is_loopback(&listen) => tracing::warn!(
+        let encryption = self.open_encryption()?;
+        if encryption.is_none() && !address::is_loopback(&listen) {
+            tracing::warn!(
                 "node {} is listening on {listen} without TLS: anyone who can connect can read \
                  and modify all data. Configure a secret (see docs/security.md)",
                 self.id
-            ),
-            None => {}
+            );
         }
 
         let config = self.config.clone();
         let routes = if self.replica.is_some() { BTreeMap::new() } else { self.routes.clone() };
         let address_routes = self.address_routes();
-        let encryption = self.encryption.clone();
         Ok(Box::new(move |identity: &Identity| {
             let options = NodeOptions {
                 cluster: identity.cluster.clone(),
@@ -538,6 +527,24 @@ impl NodeSetup {
             let transport = TcpTransport::node(options).with_address_routes(address_routes);
             Arc::new(transport.with_encryption(encryption)) as Arc<dyn Transport>
         }))
+    }
+
+    /// Loads this node's keys and certificates, if it uses TLS.
+    fn open_encryption(&self) -> Result<Option<Arc<dyn Encryption>>, StartError> {
+        let Some(settings) = &self.encryption else { return Ok(None) };
+        let certified_id = match &self.replica {
+            Some(replica) if position_of(self.id) == replica.position => replica.position,
+            _ => self.id,
+        };
+
+        let endpoint = settings.open_endpoint(Some(member_name(&self.cluster, certified_id)))?;
+        if self.replica.is_some() {
+            endpoint.mark_as_replica();
+        }
+        if let Some(addr) = self.advertised_addr() {
+            endpoint.set_advertised_addr(&addr);
+        }
+        Ok(Some(endpoint))
     }
 }
 

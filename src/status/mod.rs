@@ -11,5 +11,6 @@ pub(crate) mod report;
 pub(crate) mod skip;
 pub(crate) mod state_hash;
 pub(crate) mod strong;
+pub(crate) mod tls;
 pub(crate) mod trace;
 pub(crate) mod watch;

@@ -8,6 +8,7 @@ use std::{
     future::pending,
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -25,14 +26,20 @@ use crate::{
     config::replicas::position_of,
     error::{CodedError, StartError},
     runtime::BoxFuture,
+    status::tls::TlsStatus,
     types::text::printable,
 };
 
 /// Encrypts connections and authenticates peers.
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
-    /// Loads keys and certificates. A node passes the name that its certificate must contain, and a
+    /// Loads keys and certificates for one node or client, which then checks and reloads them
+    /// independently of any other. A node passes the name that its certificate must contain, and a
     /// client passes `None`.
-    fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError>;
+    fn open_endpoint(&self, member_name: Option<String>)
+    -> Result<Arc<dyn Encryption>, StartError>;
+
+    /// Records that this node is a replica, so that certificates name positions and not IDs.
+    fn mark_as_replica(&self);
 
     /// Sets this node's advertised address. Warns, now and after each renewal, if the certificate
     /// does not cover its host.
@@ -53,6 +60,8 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
 
     /// Returns when the certificate or an intermediate expires, as the time since the Unix epoch.
     fn certificate_expiry(&self) -> Option<Duration>;
+
+    fn status(&self) -> TlsStatus;
 
     /// Returns warnings about invalid or expiring credentials and insecure settings.
     fn warnings(&self) -> Vec<String>;
@@ -153,13 +162,6 @@ pub(crate) fn member_name(cluster_name: &str, node_id: u64) -> String {
     format!("node-{node_id}.{}", printable(cluster_name)).to_ascii_lowercase()
 }
 
-/// Returns the host part of `addr` as it would appear in a certificate.
-pub(crate) fn host(addr: &str) -> &str {
-    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    host.split('%').next().unwrap_or(host)
-}
-
 /// Both directions of a connection.
 pub(crate) struct StreamHalves {
     pub(crate) read: ReadHalf,
@@ -239,22 +241,6 @@ impl AsyncWrite for WriteHalf {
         match self.get_mut() {
             Self::Plain(half) => Pin::new(half).poll_shutdown(context),
             Self::Encrypted(half) => Pin::new(half).poll_shutdown(context),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_strips_port_and_zone() {
-        for (addr, expected) in [
-            ("bank-1.example:7001", "bank-1.example"),
-            ("10.0.0.1:7001", "10.0.0.1"),
-            ("[fe80::1%eth0]:7001", "fe80::1"),
-        ] {
-            assert_eq!(host(addr), expected);
         }
     }
 }

@@ -52,6 +52,7 @@ use futures_util::future::join_all;
 
 use crate::{
     error::{CodedError, ErrorCode, StartError, legacy_messages},
+    status::tls::TlsStatus,
     types::text::printable,
 };
 
@@ -504,6 +505,12 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Returns when the certificate of this node expires, as the time since the Unix epoch.
     #[doc(hidden)]
     fn certificate_expiry(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the active TLS settings, or `None` if they are unknown.
+    #[doc(hidden)]
+    fn tls_status(&self) -> Option<TlsStatus> {
         None
     }
 

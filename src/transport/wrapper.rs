@@ -7,7 +7,10 @@ use futures_util::TryFutureExt;
 use super::{
     ANY_CLUSTER_ID, BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport,
 };
-use crate::error::{CodedError, StartError};
+use crate::{
+    error::{CodedError, StartError},
+    status::tls::TlsStatus,
+};
 
 /// A transport that intercepts calls, and leaves the rest to another transport.
 pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {
@@ -110,6 +113,10 @@ impl<W: Wrapper> Transport for W {
 
     fn certificate_expiry(&self) -> Option<Duration> {
         self.inner().certificate_expiry()
+    }
+
+    fn tls_status(&self) -> Option<TlsStatus> {
+        self.inner().tls_status()
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -31,6 +31,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use self::http::{HttpRequest, HttpResponse};
 use crate::{
+    config::address::host,
     config::address::is_loopback,
     error::StartError,
     node::executor::NodeRuntime,
@@ -40,7 +41,6 @@ use crate::{
     },
     status::{health::Health, trace::Trace},
     telemetry::trace_context,
-    transport::encryption::host,
     why::Why,
 };
 

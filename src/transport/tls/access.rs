@@ -11,7 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_rustls::rustls::pki_types::DnsName;
 
-use crate::transport::Rights;
+use crate::{
+    config::replicas::position_of,
+    transport::{Rights, encryption::member_name},
+};
 
 /// Maps the DNS names in a certificate to access rights.
 #[derive(Clone, Debug)]
@@ -58,8 +61,26 @@ impl AccessList {
         names.iter().find(|name| self.denied.contains(&normalize(name))).cloned()
     }
 
-    pub(super) fn has_deny_list(&self) -> bool {
-        !self.denied.is_empty()
+    pub(super) fn denied(&self) -> &BTreeSet<String> {
+        &self.denied
+    }
+
+    /// Returns a warning for each denied name that has the ID of a healed replica, unless the name in
+    /// that replica's certificate is denied too.
+    pub(super) fn misnamed_replicas(&self) -> impl Iterator<Item = String> {
+        self.denied.iter().filter_map(|name| {
+            let (id, cluster) = name.strip_prefix("node-")?.split_once('.')?;
+            let id = id.parse().ok()?;
+            let position = position_of(id);
+            let certified = member_name(cluster, position);
+            (position > 0 && !self.denied.contains(&certified)).then(|| {
+                format!(
+                    "`Tls::refuse` names {name}, but a replica that has healed as node {id} has a \
+                     certificate for {certified}, which is still accepted. Refuse the name that is \
+                     in the certificate"
+                )
+            })
+        })
     }
 
     /// Returns the names whose grant has no effect, because they are also refused.

@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{
     pki_types::{Der, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor},
 };
 
-use super::configs::{CaRole, CertChain, TlsConfigs};
+use super::configs::{CaRole, CertChain, Fingerprints, TlsConfigs, fingerprint};
 use crate::transport::Rights;
 
 /// An Ed25519 private key.
@@ -104,8 +104,17 @@ pub(super) fn build_configs(keys: &CaKeys) -> Result<TlsConfigs, String> {
         }
         CaRole::Client(_) | CaRole::External => Vec::new(),
     };
-    TlsConfigs::new(chain_and_key, roots(0), inbound_roots, Some(MEMBER_DNS_NAME))
-        .map_err(|unusable| unusable.to_string())
+    let mut configs =
+        TlsConfigs::new(chain_and_key, roots(0), inbound_roots, Some(MEMBER_DNS_NAME))
+            .map_err(|unusable| unusable.to_string())?;
+
+    // The public key of the members' CA stands for its secret.
+    let member_keys = &keys.trusted_keys[&0];
+    configs.fingerprints = Fingerprints {
+        presented: member_keys.first().map(|key| fingerprint(key)),
+        trusted: member_keys.iter().map(|key| fingerprint(key)).collect(),
+    };
+    Ok(configs)
 }
 
 /// Returns the name of a role's CA. Keys are derived from it, so it must never change.

@@ -9,8 +9,9 @@
 //! - Session resumption is off: connections are long-lived, and a session must not outlive a
 //!   secret.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use tokio_rustls::rustls::{
     ClientConfig, RootCertStore, ServerConfig,
     client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier},
@@ -27,6 +28,7 @@ use tokio_rustls::rustls::{
 use super::{
     access::AccessList,
     errors::{self, TlsConfigError, TrustModel},
+    secret::encode_hex,
     validity::Validity,
 };
 use crate::{
@@ -50,6 +52,18 @@ pub(super) enum CaRole {
     External,
 }
 
+/// The [fingerprints](crate::status::tls::TlsStatus) of an endpoint's secrets or CAs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Fingerprints {
+    pub(super) presented: Option<String>,
+    pub(super) trusted: BTreeSet<String>,
+}
+
+/// Returns the fingerprint of a CA's certificate or public key.
+pub(super) fn fingerprint(public: &[u8]) -> String {
+    encode_hex(&digest(&SHA256, public).as_ref()[..4])
+}
+
 /// An endpoint's own certificate, and the CAs that it trusts.
 pub(super) struct TlsConfigs {
     pub(super) client: Arc<ClientConfig>,
@@ -64,6 +78,7 @@ pub(super) struct TlsConfigs {
     server_verifier: Arc<WebPkiServerVerifier>,
     /// The chain that this endpoint presents.
     local_chain: CertChain,
+    pub(super) fingerprints: Fingerprints,
 }
 
 impl TlsConfigs {
@@ -127,7 +142,18 @@ impl TlsConfigs {
             client_verifiers,
             server_verifier,
             local_chain,
+            fingerprints: Fingerprints::default(),
         })
+    }
+
+    /// Whether this endpoint's certificate chains up to `root`.
+    pub(super) fn is_issued_by(&self, root: &CertificateDer<'static>) -> bool {
+        let [leaf, intermediates @ ..] = &self.local_chain[..] else { return false };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates([root.clone()]);
+
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+        verifier.build().is_ok_and(|it| it.verify_client_cert(leaf, intermediates, now()).is_ok())
     }
 
     /// Checks that peers will accept this endpoint as the member `name`.

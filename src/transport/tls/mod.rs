@@ -26,7 +26,7 @@ mod secret;
 mod tests;
 mod validity;
 
-use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::{io::split, net::TcpStream};
 use tokio_rustls::{
@@ -36,21 +36,23 @@ use tokio_rustls::{
 
 use self::{
     access::AccessList,
-    configs::{CertChain, TlsConfigs},
+    configs::{CertChain, Fingerprints, TlsConfigs},
     errors::TrustModel,
     validity::Validity,
 };
 use super::{
     Rights,
-    encryption::{Encryption, PeerStream, ReadHalf, StreamHalves, WriteHalf, host},
+    encryption::{Encryption, PeerStream, ReadHalf, StreamHalves, WriteHalf},
 };
 use crate::{
     config::absolute_path,
+    config::address::host,
     error::{CodedError, ErrorCode, StartError},
     runtime::{
         AsyncRuntime, BoxFuture, Instant as _, Runtime, TokioRuntime,
         sync::{Mutex, MutexGuard},
     },
+    status::tls::TlsStatus,
     telemetry::metric,
 };
 
@@ -84,6 +86,7 @@ pub struct Tls {
     /// Whether plaintext connections are allowed too.
     allow_plaintext: bool,
     access: AccessList,
+    /// Unused, except in the copy that [`Encryption::open_endpoint`] makes for one node or client.
     state: Arc<Mutex<TlsState>>,
 }
 
@@ -100,6 +103,9 @@ struct TlsState {
     /// The file contents from which `configs` was built, to detect changes.
     contents: Vec<Vec<u8>>,
     last_reload: Option<Instant>,
+    /// When the trusted secrets or CAs last changed.
+    trust_changed_at: Option<Instant>,
+    is_replica: bool,
     /// Why the last reload failed, if it did.
     reload_error: Option<String>,
     /// The validity periods of the active certificate and its intermediates, earliest end first.
@@ -206,7 +212,8 @@ impl Tls {
     /// regardless of the order of the calls, and compares names in the same way.
     ///
     /// Set it on every node, with a rolling restart. If it names a member, such as `node-3.bank`,
-    /// set it on the clients too. It has no effect with a [`Secret`].
+    /// set it on the clients too. Copy the name from the certificate: a replica that has healed as
+    /// node 103 is still `node-3.bank`. It has no effect with a [`Secret`].
     #[doc(alias("deny", "revoke", "denylist"))]
     pub fn refuse(mut self, name: impl Into<String>) -> Self {
         self.access.deny(&name.into());
@@ -265,12 +272,20 @@ impl Tls {
         if contents == self.state().contents {
             return Ok(());
         }
+        if let CredentialSource::Secret(secret) = &self.source {
+            let active = self.state().contents.concat();
+            secret.check_no_joined_lines(&active, &contents.concat())?;
+        }
         let member_name = self.state().member_name.clone();
         let configs = self.source.build_configs(&contents, member_name.as_deref())?;
         let validity = configs.validity();
 
         tracing::info!("reloaded {}", self.source);
         let mut state = self.state();
+        let trusted = &configs.fingerprints.trusted;
+        if state.configs.as_ref().is_none_or(|active| active.fingerprints.trusted != *trusted) {
+            state.trust_changed_at = Some(Instant::now());
+        }
         state.configs = Some(Arc::new(configs));
         state.contents = contents;
         state.validity = validity;
@@ -360,38 +375,17 @@ impl fmt::Display for CredentialSource {
 }
 
 impl Encryption for Tls {
-    fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError> {
-        let config_error = |reason: String| StartError::Config(format!("TLS: {reason}"));
-        self.check_access().map_err(config_error)?;
-        for name in self.access.overridden_grants() {
-            tracing::warn!(
-                "the grant for {name} has no effect, because `Tls::refuse` overrides it; remove \
-                                 the grant"
-            );
-        }
-        for (name, rights) in self.access.conflicting_grants() {
-            tracing::warn!(
-                "{name} has conflicting grants, and the last one ({rights:?}) overrides the \
-                 others; keep one `Tls::grant` call per name"
-            );
-        }
-        let contents = self.source.read().map_err(config_error)?;
-        let configs =
-            self.source.build_configs(&contents, member_name.as_deref()).map_err(config_error)?;
-        let validity = configs.validity();
-        let last_reload = Some(Instant::now());
-        let configs = Some(Arc::new(configs));
-        let mut state = TlsState {
-            configs,
-            contents,
-            last_reload,
-            validity,
-            member_name,
-            ..TlsState::default()
-        };
-        state.on_certificate_loaded(&self.source);
-        *self.state() = state;
-        Ok(())
+    fn open_endpoint(
+        &self,
+        member_name: Option<String>,
+    ) -> Result<Arc<dyn Encryption>, StartError> {
+        let endpoint = Self { state: Arc::default(), ..self.clone() };
+        endpoint.load_credentials(member_name)?;
+        Ok(Arc::new(endpoint))
+    }
+
+    fn mark_as_replica(&self) {
+        self.state().is_replica = true;
     }
 
     fn set_advertised_addr(&self, addr: &str) {
@@ -484,12 +478,29 @@ impl Encryption for Tls {
         self.state().validity.first().map(|validity| validity.end)
     }
 
+    fn status(&self) -> TlsStatus {
+        let state = self.state();
+        let fingerprints = state.configs.as_ref().map(|configs| configs.fingerprints.clone());
+        let Fingerprints { presented, trusted } = fingerprints.unwrap_or_default();
+        let unchanged = state.trust_changed_at.map(|at| at.elapsed()).unwrap_or_default();
+        let has_names = matches!(self.source, CredentialSource::Files { .. });
+
+        TlsStatus {
+            presents: presented,
+            trusts: trusted,
+            refuses: if has_names { self.access.denied().clone() } else { BTreeSet::new() },
+            unchanged_ms: u64::try_from(unchanged.as_millis()).unwrap_or(u64::MAX),
+            accepts_plaintext: self.allow_plaintext,
+            admits_ungranted: has_names && self.access.default_rights.is_some(),
+        }
+    }
+
     fn warnings(&self) -> Vec<String> {
         let state = self.state();
         let now = TokioRuntime::wall();
         let expiry = state.validity.iter().find_map(|validity| validity.warning(&self.source, now));
         let plaintext_warning = self.allow_plaintext.then(|| PLAINTEXT_WARNING.to_owned());
-        let has_deny_list = self.access.has_deny_list();
+        let has_deny_list = !self.access.denied().is_empty();
         let ineffective_refusal = (has_deny_list
             && matches!(self.source, CredentialSource::Secret(_)))
         .then(|| INEFFECTIVE_REFUSAL_WARNING.to_owned());
@@ -501,6 +512,8 @@ impl Encryption for Tls {
             .chain(state.host_warning(&self.source).filter(|_| state.ever_covered_host))
             .chain(plaintext_warning)
             .chain(ineffective_refusal)
+            // With explicit IDs, such a name may be right, so the warning at startup must do.
+            .chain(self.access.misnamed_replicas().filter(|_| state.is_replica))
             .collect()
     }
 
@@ -518,6 +531,43 @@ const INEFFECTIVE_REFUSAL_WARNING: &str = "`Tls::refuse` has no effect with a sh
      because credentials have no names. To lock out a client, rotate the secret instead";
 
 impl Tls {
+    fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError> {
+        let config_error = |reason: String| StartError::Config(format!("TLS: {reason}"));
+        self.check_access().map_err(config_error)?;
+        for name in self.access.overridden_grants() {
+            tracing::warn!(
+                "the grant for {name} has no effect, because `Tls::refuse` overrides it; remove \
+                                 the grant"
+            );
+        }
+        for (name, rights) in self.access.conflicting_grants() {
+            tracing::warn!(
+                "{name} has conflicting grants, and the last one ({rights:?}) overrides the \
+                 others; keep one `Tls::grant` call per name"
+            );
+        }
+        self.access.misnamed_replicas().for_each(|warning| tracing::warn!("{warning}"));
+
+        let contents = self.source.read().map_err(config_error)?;
+        let configs =
+            self.source.build_configs(&contents, member_name.as_deref()).map_err(config_error)?;
+        let validity = configs.validity();
+        let last_reload = Some(Instant::now());
+        let configs = Some(Arc::new(configs));
+        let mut state = TlsState {
+            configs,
+            contents,
+            last_reload,
+            trust_changed_at: last_reload,
+            validity,
+            member_name,
+            ..TlsState::default()
+        };
+        state.on_certificate_loaded(&self.source);
+        *self.state() = state;
+        Ok(())
+    }
+
     /// Rejects access rules that could never match a client.
     fn check_access(&self) -> Result<(), String> {
         if let Some(name) = self.access.invalid_name() {

@@ -138,6 +138,29 @@ impl Secret {
             None => self.text.clone().into_bytes(),
         }])
     }
+
+    /// Fails if a line of the `reloaded` file continues a line of the `active` one. Two joined secrets
+    /// look like one long secret, which would lock out every client.
+    pub(super) fn check_no_joined_lines(
+        &self,
+        active: &[u8],
+        reloaded: &[u8],
+    ) -> Result<(), String> {
+        let [active, reloaded] = [active, reloaded].map(String::from_utf8_lossy);
+        let is_joined = |line: &str| {
+            let mut rests = significant_lines(&active).filter_map(|known| line.strip_prefix(known));
+            significant_lines(&active).all(|known| known != line)
+                && rests.any(|rest| rest.starts_with(char::is_alphanumeric))
+        };
+        if !significant_lines(&reloaded).any(is_joined) {
+            return Ok(());
+        }
+        Err(format!(
+            "{self} has a line that starts with a trusted secret and continues with more digits. \
+             Appending to a file without a final newline does that. Put each secret on its own line \
+             before you restart this process, because a start would accept the joined line"
+        ))
+    }
 }
 
 impl FromStr for Secret {
@@ -180,16 +203,20 @@ pub(super) fn build_configs(contents: &[Vec<u8>]) -> Result<TlsConfigs, String> 
     authority::build_configs(&keys)
 }
 
-/// Parses a secret file, skipping a byte order mark, blank lines and `#` comments.
+/// Returns the lines of a secret file, without a byte order mark, blank lines and `#` comments.
+fn significant_lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
 fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     let text = str::from_utf8(bytes).map_err(|error| {
         format!(
             "the secret is not valid text ({error}); generate a secret with `openssl rand -hex 32`"
         )
     })?;
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let lines: Vec<SecretLine> = lines.map(parse_line).collect::<Result<_, _>>()?;
+    let lines: Vec<SecretLine> =
+        significant_lines(text).map(parse_line).collect::<Result<_, _>>()?;
     let secret_count = lines.iter().filter(|line| matches!(line, SecretLine::Cluster(_))).count();
     match lines.len() {
         0 => Err("the secret is empty; generate a secret with `openssl rand -hex 32`".to_owned()),
@@ -235,7 +262,7 @@ fn looks_random(bytes: &[u8]) -> bool {
     seen.iter().filter(|seen| **seen).count() >= 20
 }
 
-fn encode_hex(bytes: &[u8]) -> String {
+pub(super) fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
         text

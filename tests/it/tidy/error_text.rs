@@ -27,6 +27,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/storage/snapshot_gc.rs", "names of files"),
     ("src/storage/snapshots.rs", "names of files"),
     ("src/strong/context/cluster_view.rs", "addresses"),
+    ("src/transport/tls/access.rs", "names in certificates"),
     ("src/transport/tls/files.rs", "PEM"),
     ("src/schema/json/mod.rs", "JSON"),
     ("src/schema/json/json_schema.rs", "names of types"),
