@@ -9,6 +9,8 @@ use std::{
 
 use sixbells::{Role, Why, storage::LogId, why::Report};
 
+use crate::trust;
+
 const HEAD: [&str; 10] = [
     "node",
     "address",
@@ -48,6 +50,10 @@ pub(crate) fn status(why: &Why) -> String {
         (*node, row)
     }));
     let mut out = table(HEAD, rows);
+    out += &trust::describe(why);
+    if let Some(reach) = why.reports.iter().filter_map(|report| report.log_reach).min() {
+        let _ = write!(out, "\nAt the last hour's rate, the log holds {reach}.");
+    }
     let _ = write!(out, "\n{}.", why.who_leads());
     if let Some(sentence) = active_version(why) {
         let _ = write!(out, " {sentence}");
@@ -223,7 +229,7 @@ fn replicas(why: &Why) -> String {
         (row[0], row[1], row[2]) = (node.to_string(), silent.addr.clone(), "unreachable".into());
         rows.push((*node, row));
     }
-    table(HEAD, rows) + &footer(why)
+    table(HEAD, rows) + &trust::describe(why) + &footer(why)
 }
 
 fn row(report: &Report, leader: Option<&Report>) -> [String; 10] {

@@ -15,6 +15,8 @@ use std::{ops::Range, path::PathBuf, time::Duration};
 
 use crate::error::StartError;
 
+pub(crate) const DEFAULT_CLUSTER_NAME: &str = "sixbells";
+
 /// Limits and timeouts for a node.
 ///
 /// The defaults suit three to seven nodes in one region, with disks that fsync within a few

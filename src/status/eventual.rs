@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
+use super::tls::TlsStatus;
 use crate::{encoding::payload::Encoding, error::ErrorCode, types::text::printable};
 
 /// The status of a node in eventual mode, from that node's point of view.
@@ -105,6 +106,9 @@ pub struct EventualStatus {
     /// it has done so on **every** member, the version's `at.release()` guards can be deleted.
     #[serde(default)]
     pub snapshot_release: Option<u32>,
+    /// The node's TLS settings, or `None` if its build or its transport does not report them.
+    #[serde(default)]
+    pub tls: Option<TlsStatus>,
 }
 
 impl EventualStatus {

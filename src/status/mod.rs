@@ -7,6 +7,7 @@ pub(crate) mod cause;
 pub(crate) mod eventual;
 pub(crate) mod healing;
 pub(crate) mod health;
+pub(crate) mod log_reach;
 pub(crate) mod report;
 pub(crate) mod skip;
 pub(crate) mod state_hash;

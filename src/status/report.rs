@@ -11,7 +11,10 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, healing::Occupant, health::Health, strong::Status};
+use super::{
+    cause::Cause, healing::Occupant, health::Health, log_reach::LogReach, strong::Status,
+    tls::TlsStatus,
+};
 use crate::{
     error::{CodedError, ErrorCode, legacy_messages},
     types::ids::{LogId, NodeId},
@@ -145,6 +148,16 @@ pub struct Report {
     /// The voters at whose address this member has met another data directory.
     #[serde(default)]
     pub(crate) occupants: BTreeMap<u64, Occupant>,
+    /// The member's TLS settings, or `None` if its build or its transport does not report them.
+    #[serde(default)]
+    pub tls: Option<TlsStatus>,
+    /// How far back the member's log would reach, or `None` if it has not grown in the last hour.
+    #[serde(default)]
+    pub log_reach: Option<LogReach>,
+    /// Whether the member would form a cluster if all disks were empty. An older build does not say,
+    /// and then has no `log_reach` either.
+    #[serde(default)]
+    pub(crate) may_bootstrap: Option<bool>,
 }
 
 /// The parameters for a forced recovery after quorum loss.
@@ -312,6 +325,9 @@ impl Report {
             position: None,
             catches_panics: None,
             occupants: BTreeMap::new(),
+            tls: None,
+            log_reach: None,
+            may_bootstrap: None,
         }
     }
 

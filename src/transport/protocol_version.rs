@@ -15,7 +15,7 @@
 
 /// The highest protocol version that this build understands. Nodes and clients announce it in the
 /// handshake. It gates both versioned responses and new kinds of log entries.
-pub(crate) const PROTOCOL_VERSION: u16 = 17;
+pub(crate) const PROTOCOL_VERSION: u16 = 18;
 
 /// The first protocol version that supports eventual mode's version operations.
 pub(crate) const CLUSTER_VERSION_PROTOCOL: u16 = 3;

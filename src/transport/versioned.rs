@@ -91,6 +91,7 @@ added_fields! {
         15 running_release = None;
         15 up_ms = 0;
         16 snapshot_release = None;
+        18 tls = None;
     }
 }
 

@@ -16,10 +16,12 @@ mod connectivity;
 mod eventual_rules;
 pub(crate) mod finding;
 mod healing;
+mod production;
 mod progress;
 mod roster;
 mod settings;
 mod strong_rules;
+mod trust;
 mod unfinished_upgrade;
 mod view;
 pub(crate) mod warnings;
@@ -45,7 +47,9 @@ pub use self::finding::{Finding, UnreachableMember};
 pub(crate) use self::strong_rules::{LAG_THRESHOLD_ENTRIES, STALLED_MEMBERSHIP_CHANGE_MS};
 pub use crate::status::{
     cause::Cause,
+    log_reach::LogReach,
     report::{MemberWarning, Recovery, Report, SnapshotProgress, SnapshotSendFailure, StatsSample},
+    tls::TlsStatus,
 };
 
 #[doc(hidden)]
@@ -99,6 +103,7 @@ impl Why {
         let mut findings = strong_rules::diagnose(&reports, &unreachable);
         let view = view::ClusterView::new(&reports, &unreachable);
         clusters::report_others(&view, &others, &mut findings);
+        findings.extend(trust::diagnose(reports.iter().map(|it| (it.status.id, &it.tls))));
         findings.extend(unfinished_upgrade::from_reports(&reports));
         Self {
             from: collector_id,
@@ -118,6 +123,7 @@ impl Why {
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
         let mut findings = eventual_rules::diagnose(&replicas, &unreachable);
+        findings.extend(trust::diagnose(replicas.iter().map(|it| (it.id, &it.tls))));
         findings.extend(unfinished_upgrade::from_eventual(&replicas));
         Self { from: collector_id, findings, silent: unreachable, replicas, ..Self::default() }
     }
@@ -162,6 +168,22 @@ impl Why {
         } else {
             Self::from_eventual(self.from, replicas, unreachable)
         }
+    }
+
+    /// Adds a finding for each item of the production checklist that the members can see, and that
+    /// is not met or is unknown. This is `sixbells why --production`. See [`docs/deploy.md`].
+    ///
+    /// [`docs/deploy.md`]: https://docs.rs/crate/sixbells/latest/source/docs/deploy.md
+    pub fn with_production_checks(mut self) -> Self {
+        self.findings.retain(|finding| finding.cause != Cause::ProductionChecklist);
+        self.findings.extend(production::check(&self));
+        self
+    }
+
+    /// Returns what each responding member has reported about TLS, in either mode.
+    fn tls_statuses(&self) -> impl Iterator<Item = (NodeId, &Option<TlsStatus>)> {
+        let strong = self.reports.iter().map(|report| (report.status.id, &report.tls));
+        strong.chain(self.replicas.iter().map(|replica| (replica.id, &replica.tls)))
     }
 
     /// Fills in the cluster ID, which older builds send only in their handshake.

@@ -970,4 +970,4 @@ fn advice_for_warning(view: &ClusterView<'_>, id: u64, cause: Cause) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -26,7 +26,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 /// Creates a self-signed certificate, and adds it to the CA file in `dir`.
-fn certificate(dir: &Path, name: &str) -> Tls {
+pub(crate) fn certificate(dir: &Path, name: &str) -> Tls {
     let signed = rcgen::generate_simple_self_signed([name.into(), "127.0.0.1".into()]).unwrap();
     let certificate = pem("CERTIFICATE", signed.cert.der());
     let ca = dir.join("ca");

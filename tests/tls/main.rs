@@ -7,6 +7,7 @@ mod access;
 // The feature adds the decoders of certificates and secrets to this test.
 #[path = "../it/bad_input/fuzz_corpus.rs"]
 mod fuzz_corpus;
+mod rotation;
 mod secret;
 mod waiting;
 

@@ -9,6 +9,7 @@ mod cluster;
 mod interrupted;
 mod members;
 mod offline;
+mod production;
 #[cfg(feature = "tls")]
 mod secret;
 mod unreachable;

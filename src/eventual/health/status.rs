@@ -67,6 +67,7 @@ impl EventualStatus {
             running_release: Some(tentative_log.current().applier.running_app_version()),
             up_ms: 0,
             snapshot_release: None,
+            tls: None,
         }
     }
 
@@ -147,7 +148,8 @@ impl<R: Runtime> HealthReporter<R> {
             .chain(backlog_warning);
         let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();
         let snapshot_release = self.store.snapshot_version();
-        EventualStatus { relayed, up_ms, snapshot_release, ..status }.with_node_state(
+        let tls = self.ctx.transport.tls_status();
+        EventualStatus { relayed, up_ms, snapshot_release, tls, ..status }.with_node_state(
             &self.ctx.config,
             &self.ctx.membership().members,
             self.store.log().as_deref(),

@@ -10,6 +10,7 @@ mod copy_check;
 mod disk_space;
 pub(super) mod fail_stop;
 mod hash_vote;
+mod log_growth;
 pub(crate) mod metrics;
 // Announces the log replay at startup to the peers. openraft performs the replay itself.
 pub(super) mod replay;
@@ -22,12 +23,16 @@ mod trace;
 
 use std::sync::Arc;
 
-use self::{fail_stop::Lifecycle, report_cache::ReportCache};
+use self::{fail_stop::Lifecycle, log_growth::LogGrowth, report_cache::ReportCache};
 use super::{
     bootstrap::Bootstrap, context::NodeContext, leader::LeaderService,
     split_brain::fence::SplitBrainFence,
 };
-use crate::{admission::Admission, runtime::Runtime, state_checks::state_hash::StateHashes};
+use crate::{
+    admission::Admission,
+    runtime::{Runtime, sync::Mutex},
+    state_checks::state_hash::StateHashes,
+};
 
 /// Reports the node's status, health and diagnostics.
 pub(crate) struct HealthMonitor<R: Runtime> {
@@ -39,6 +44,7 @@ pub(crate) struct HealthMonitor<R: Runtime> {
     state_hashes: Arc<StateHashes>,
     fence: Arc<SplitBrainFence>,
     report_cache: ReportCache<R>,
+    log_growth: Mutex<LogGrowth>,
 }
 
 impl<R: Runtime> HealthMonitor<R> {
@@ -60,6 +66,7 @@ impl<R: Runtime> HealthMonitor<R> {
             state_hashes: state_hashes.clone(),
             fence: fence.clone(),
             report_cache: ReportCache::default(),
+            log_growth: Mutex::default(),
         })
     }
 }

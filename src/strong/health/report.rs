@@ -9,8 +9,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join, join_all};
+use openraft::async_runtime::WatchReceiver;
 
-use super::HealthMonitor;
+use super::{HealthMonitor, log_growth::Sample};
 use crate::{
     error::{CodedError, Error, ErrorCode},
     runtime::{Instant, Runtime},
@@ -134,9 +135,29 @@ impl<R: Runtime> HealthMonitor<R> {
             position: self.ctx.replica.as_ref().map(|replica| replica.settings.position),
             catches_panics: Some(self.ctx.catches_panics),
             occupants: self.ctx.occupants(),
+            tls: self.ctx.transport.tls_status(),
+            log_reach: self.log_growth.lock().reach(self.log_sample(), &self.ctx.config),
+            may_bootstrap: Some(
+                self.ctx.may_bootstrap && self.ctx.cluster_meta.peers.contains_key(&status.id),
+            ),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())
+    }
+
+    /// Samples the log's growth, once this node has caught up. Catching up is not the rate of writes.
+    pub(crate) fn record_log_growth(&self) {
+        let has_snapshot = self.ctx.raft.metrics().borrow_watched().snapshot.is_some();
+        let sample = self.log_sample();
+        let is_due = self.log_growth.lock().is_due(sample);
+        if is_due && self.ready().is_ok() {
+            self.log_growth.lock().record(sample, has_snapshot);
+        }
+    }
+
+    fn log_sample(&self) -> Sample {
+        let (entries, bytes) = self.ctx.compaction.retention.applied_index_and_bytes();
+        Sample { uptime: Duration::from_micros(self.ctx.uptime.now_us()), entries, bytes }
     }
 
     /// Recognizes a replica that has lost its disk, although it now runs under another node ID.

@@ -216,6 +216,7 @@ fn eventual_status_is_compatible_with_all_versions() {
         running_release: Some(24),
         up_ms: 25,
         snapshot_release: Some(26),
+        tls: Some(crate::status::tls::TlsStatus::off()),
         fault_fact: Some(ErrorCode::DiskFull),
     };
     let first = (
@@ -238,6 +239,7 @@ fn eventual_status_is_compatible_with_all_versions() {
             row(13, vec![(22_u64, 23_u64)], vec![]),
             row(15, (Some(24_u32), 25_u64), (None, 0)),
             row(16, Some(26_u32), None),
+            row(18, Some((None::<&str>, [vec![""; 0], vec![]], 0_u64, true, false)), None),
         ],
     );
 }

@@ -14,7 +14,7 @@ use crate::{
 const PEERS: [u64; 3] = [1, 2, 3];
 
 /// Returns the reports of a healthy cluster led by node 1.
-fn healthy() -> Vec<Report> {
+pub(in crate::why) fn healthy() -> Vec<Report> {
     PEERS.map(report).to_vec()
 }
 

@@ -10,6 +10,7 @@ mod descriptors;
 mod diagnostics;
 mod log_volume;
 mod loopback;
+mod production;
 mod restarts;
 mod slow_admin_ops;
 mod task_panics;
