@@ -14,6 +14,8 @@
 //! - The next segment is filled at the pace of the active one, because filling it in one go would
 //!   stall the log for about 100 ms. Preallocation has to catch up only after a restart, and while
 //!   the short first segment is active.
+//! - A rotation does not wait for zeros, unless the file system cannot mark blocks as zero. The
+//!   segment is used as far as it is filled, because a slow disk takes an election timeout to fill it.
 //! - Segments are removed one at a time, oldest first, so a crash never leaves a gap. Removals are
 //!   spaced out to avoid delaying the log's fsyncs.
 //! - One obsolete segment is kept as a spare and recycled, which saves discarding its blocks and
@@ -29,6 +31,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
         mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
     thread::{self, JoinHandle},
@@ -123,6 +126,8 @@ pub(crate) struct SegmentAllocator {
     /// `None` only during drop, where closing the channel stops the worker.
     jobs: Option<Sender<SegmentJob>>,
     allocated: Receiver<io::Result<AllocatedSegment>>,
+    /// Set when the log starts to wait for the segment. A job would queue behind the fills.
+    is_urgent: Arc<AtomicBool>,
     driver: AllocatorDriver,
 }
 
@@ -142,7 +147,9 @@ impl SegmentAllocator {
             last_attempt_failed: false,
             last_attempt: None,
         };
-        let worker = AllocatorWorker { removals, pending: None, allocated_tx };
+        let is_urgent = Arc::<AtomicBool>::default();
+        let worker =
+            AllocatorWorker { removals, pending: None, allocated_tx, is_urgent: is_urgent.clone() };
         let driver = match mode {
             AllocatorMode::Manual => {
                 AllocatorDriver::Manual(Box::new(Mutex::new((worker, job_rx))))
@@ -153,7 +160,7 @@ impl SegmentAllocator {
                     .spawn(ShardSpan::of_thread().wrap(move || worker.run(&job_rx)))?,
             )),
         };
-        Ok(Self { jobs: Some(jobs), allocated, driver })
+        Ok(Self { jobs: Some(jobs), allocated, is_urgent, driver })
     }
 
     /// Runs one job or removes one segment. Returns `false` if there is nothing to do, or if a
@@ -185,19 +192,27 @@ impl SegmentAllocator {
         self.submit(SegmentJob::SkipFilling);
     }
 
-    /// Requests the rest of the pending segment, and waits until it is ready.
+    /// Completes the pending segment as soon as possible, and waits until it is ready.
     pub(crate) fn wait_for_segment(&self) -> io::Result<AllocatedSegment> {
-        self.fill_to(PREALLOC_PARTS);
         let stopped = || Err(io::Error::other("the log's segment allocator has stopped"));
         match self.driver {
-            AllocatorDriver::Thread(_) => self.allocated.recv().unwrap_or_else(|_| stopped()),
-            AllocatorDriver::Manual(_) => loop {
-                match self.allocated.try_recv() {
-                    Ok(result) => return result,
-                    Err(_) if self.step() => {}
-                    Err(_) => return stopped(),
+            AllocatorDriver::Thread(_) => {
+                self.is_urgent.store(true, Relaxed);
+                self.fill_to(PREALLOC_PARTS);
+                let result = self.allocated.recv().unwrap_or_else(|_| stopped());
+                self.is_urgent.store(false, Relaxed);
+                result
+            }
+            AllocatorDriver::Manual(_) => {
+                self.fill_to(PREALLOC_PARTS);
+                loop {
+                    match self.allocated.try_recv() {
+                        Ok(result) => return result,
+                        Err(_) if self.step() => {}
+                        Err(_) => return stopped(),
+                    }
                 }
-            },
+            }
         }
     }
 
@@ -228,6 +243,7 @@ struct AllocatorWorker {
     removals: RemovalQueue,
     pending: Option<PendingSegment>,
     allocated_tx: Sender<io::Result<AllocatedSegment>>,
+    is_urgent: Arc<AtomicBool>,
 }
 
 impl AllocatorWorker {
@@ -267,7 +283,7 @@ impl AllocatorWorker {
     fn fill_to(&mut self, parts: u64) {
         // No segment is pending if its completion or failure has already been reported.
         let Some(mut file) = self.pending.take() else { return };
-        match file.fill_to(parts) {
+        match file.fill_to(parts, &self.is_urgent) {
             Ok(()) if file.is_filled() => {
                 let result = file.finish(&self.removals.segment_dir);
                 self.report_allocation(result);
@@ -319,7 +335,7 @@ pub(crate) fn allocate(
     bytes: u64,
 ) -> io::Result<AllocatedSegment> {
     let mut file = PendingSegment::create(segment_dir, number, bytes)?;
-    file.fill_to(PREALLOC_PARTS)?;
+    file.fill_to(PREALLOC_PARTS, &AtomicBool::new(false))?;
     file.finish(segment_dir)
 }
 
@@ -390,10 +406,15 @@ impl PendingSegment {
         self.written_bytes == self.bytes
     }
 
-    /// Writes zeros until `parts` out of [`PREALLOC_PARTS`] are filled.
-    fn fill_to(&mut self, parts: u64) -> io::Result<()> {
+    /// Writes zeros until `parts` out of [`PREALLOC_PARTS`] are filled. Once `is_urgent` is set, tries
+    /// once to skip the rest of the file.
+    fn fill_to(&mut self, parts: u64, is_urgent: &AtomicBool) -> io::Result<()> {
         let target = (self.bytes * parts / PREALLOC_PARTS).next_multiple_of(BLOCK_BYTES as u64);
         while self.written_bytes < target {
+            if is_urgent.swap(false, Relaxed) && self.try_skip_filling() {
+                break;
+            }
+
             let remaining =
                 usize::try_from(target - self.written_bytes).unwrap_or(ZERO_CHUNK_BYTES);
             let chunk = &self.zeros.pad_to_block()[..remaining.min(ZERO_CHUNK_BYTES)];

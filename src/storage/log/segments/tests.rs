@@ -57,6 +57,27 @@ fn recycled_segment_is_zeroed_without_filling() {
     }
 }
 
+/// On a disk whose writes take 2 ms, the zeros would stall the log for an election timeout.
+#[test]
+fn rotation_does_not_wait_for_zeros() {
+    const BYTES: usize = 4 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let probe = OsFiles.open(&dir.path().join("probe"), OpenMode::Created).unwrap();
+    let is_supported = probe.zero_range(0, BLOCK_BYTES as u64).is_ok();
+    fs::write(dir.path().join(SPARE_FILE), vec![7; BYTES]).unwrap();
+    let allocator = start(dir.path());
+
+    allocator.start_allocation(1, BYTES as u64);
+    let segment = allocator.wait_for_segment().unwrap();
+    assert_eq!(segment.unfilled_from, is_supported.then_some(0));
+    assert!(fs::read(segment.path).unwrap() == vec![0; BYTES]);
+
+    allocator.start_allocation(2, BYTES as u64);
+    allocator.fill_to(PREALLOC_PARTS);
+    let segment = allocator.allocated.recv().unwrap().unwrap();
+    assert_eq!(segment.unfilled_from, None, "a segment that nobody waits for is filled");
+}
+
 /// Replicas rotate at the same time. If three of them share a disk and each fills 16 MiB in one go,
 /// write latency rises to 13-40 ms for about 100 ms.
 #[test]
@@ -80,7 +101,7 @@ fn preallocation_is_incremental() {
         }
         assert_eq!(zeros(), expected, "after {parts} parts");
     }
-    // The rest is filled immediately once the log waits for the segment.
+    // The rest is zeroed immediately once the log waits for the segment.
     let path = allocator.wait_for_segment().unwrap().path;
     assert!(fs::read(path).unwrap().iter().all(|byte| *byte == 0));
 }
