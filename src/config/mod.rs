@@ -144,7 +144,8 @@ pub struct Config {
     /// [`snapshot_bytes`](Self::snapshot_bytes) is reached first. Default: 50,000.
     ///
     /// An entry usually holds one command. Under load, up to 64 KiB of commands are batched into
-    /// one entry.
+    /// one entry. A state that is larger than `snapshot_bytes` waits for about three times as many
+    /// entries, while they take less than half its size.
     ///
     /// In eventual mode, this setting counts final operations. A node that has fewer new ones also
     /// takes a snapshot after logging its clock this many times, which it does twice a second.

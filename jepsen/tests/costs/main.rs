@@ -79,6 +79,23 @@ fn write_waits_for_one_fsync_alone_and_at_most_two_under_load() {
     });
 }
 
+/// While one write is in flight, the next reaches a slow log at once, so that the disk does not idle.
+/// A fast log gains more from batches.
+#[test]
+fn only_a_slow_log_gets_each_write_at_once() {
+    for (fsync, expected_entries) in [(ms(2), 5), (Duration::from_micros(100), 2)] {
+        simulate(1, Hardware { fsync, round_trip: ms(5) }, Config::default(), async |cluster| {
+            let [leader, ..] = cluster.roles();
+            cluster.at(leader).load(WRITE, ms(20), 5).await;
+
+            let before = cluster.applied_index(leader);
+            cluster.at(leader).load(WRITE, Duration::from_micros(200), 5).await;
+            let entries = cluster.applied_index(leader) - before;
+            assert_eq!(entries, expected_entries, "with an fsync of {fsync:?}");
+        });
+    }
+}
+
 #[test]
 fn write_takes_one_round_trip_at_leader_and_two_elsewhere() {
     simulate(1, LONG_LINKS, long_link_config(), async |cluster| {

@@ -10,7 +10,7 @@ use sixbells::{
     transport::Kind,
 };
 
-use crate::support::{Cluster, DiskFaults, FaultyDisk, eventually, real_time, sleep_secs};
+use crate::support::{Cluster, Command, DiskFaults, FaultyDisk, eventually, real_time, sleep_secs};
 
 fn small_log_config() -> Config {
     Config {
@@ -74,6 +74,24 @@ async fn applied_bytes_trigger_snapshot() {
     cluster.power_cut();
     cluster.start_all().await;
     assert_eq!(cluster.increment(2, 299, 1).await, Ok(2));
+}
+
+/// A slow disk makes about three times as many entries, which must not triple the snapshots too.
+#[tokio::test(start_paused = true)]
+async fn large_state_waits_for_three_times_as_many_entries() {
+    let config = Config { snapshot_entries: 10, snapshot_bytes: 1_000, ..small_log_config() };
+    let cluster = Cluster::start(3, config).await;
+    let leader = cluster.leader().await;
+    let keys = (0..3_000_u64).map(|key| key.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let commands = Vec::from_iter(keys.map(|key| Command::Add(key, 1)));
+    cluster.node(leader).handle().write_many(commands).await;
+    cluster.node(leader).snapshot().await.unwrap();
+    let requested = cluster.status(leader).snapshot;
+
+    write_keys(&cluster, leader, 0..25).await;
+    assert_eq!(cluster.status(leader).snapshot, requested);
+    write_keys(&cluster, leader, 25..31).await;
+    eventually("the next snapshot", || cluster.status(leader).snapshot > requested).await;
 }
 
 /// With large entries, `log_keep_entries` alone could retain gigabytes for every restart to read.
