@@ -23,7 +23,7 @@ pub(crate) struct Options {
     pub(crate) cluster: String,
     #[arg(long)]
     pub(crate) dir: PathBuf,
-    /// `id=host:port`, for each initial member.
+    /// `id=host:port`, for each founder.
     #[arg(long = "peer", value_parser = parse_peer)]
     pub(crate) peers: Vec<(u64, String)>,
     /// `id=host:port`, for each peer that is reached through a proxy.

@@ -36,7 +36,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A new cluster has failed to form.
-          description: Cluster {{ $labels.job }} has never elected a leader. Check that all initial members are running and have the same `peers`.
+          description: Cluster {{ $labels.job }} has never elected a leader. Check that all founders are running and have the same `peers`.
           runbook: docs/runbook.md#peers-differ
 
       - alert: SixbellsWritesFail

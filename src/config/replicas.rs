@@ -34,7 +34,7 @@ pub(crate) struct ReplicaSettings {
 }
 
 impl ReplicaSettings {
-    /// The list as the initial members of a cluster.
+    /// The list as the founders of a cluster.
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, String> {
         (1..).zip(self.list.iter().cloned()).collect()
     }

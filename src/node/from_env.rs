@@ -35,7 +35,7 @@ const DATA_DIR: Variable =
     Variable::new("SIXBELLS_DATA_DIR", "this node's data directory, such as data/1");
 const PEERS: Variable = Variable::new(
     "SIXBELLS_PEERS",
-    "the initial members, including this node, such as 1=a:7001,2=b:7001,3=c:7001",
+    "the founders, including this node, such as 1=a:7001,2=b:7001,3=c:7001",
 );
 const JOIN: Variable = Variable::new("SIXBELLS_JOIN", "members' addresses, such as a:7001,b:7001");
 const LISTEN: Variable = Variable::new("SIXBELLS_LISTEN", "host:port, such as 0.0.0.0:7001");
@@ -145,7 +145,7 @@ impl<S: StateMachine> Builder<S> {
         for (other, is_set) in [(JOIN, !seeds.is_empty()), (ADVERTISE, advertise.is_some())] {
             if is_set && !peers.is_empty() {
                 return Err(StartError::Config(format!(
-                    "{} is for a node that joins a cluster, and {} is for an initial member. Set \
+                    "{} is for a node that joins a cluster, and {} is for a founder. Set \
                      only one of them",
                     other.name, PEERS.name
                 )));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_member_ignores_whitespace_and_empty_variables() {
+    fn founder_ignores_whitespace_and_empty_variables() {
         let setup = setup(&[
             ("NODE", "2\r"),
             ("DATA_DIR", " my data/2\n"),

@@ -50,7 +50,7 @@ const PREVIOUS_CLUSTER_FILE: &str = "former";
 /// The file that holds the ID of the node whose contact fenced this one.
 const FENCED_FILE: &str = "fenced";
 
-/// The addresses of the initial members.
+/// The addresses of the founders.
 pub(crate) type Peers = BTreeMap<NodeId, String>;
 
 /// The contents of `CLUSTER_META_FILE`.
@@ -151,7 +151,7 @@ impl ClusterMeta {
         let stored = self.lock_stored();
         match &stored.bootstrap_peers {
             Some(peers) => peers.len() == 1,
-            // Builds that predate cluster IDs did not store the initial members.
+            // Builds that predate cluster IDs did not store the founders.
             None => stored.cluster_id == 0 && self.peers.len() == 1,
         }
     }

@@ -26,14 +26,14 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         }
         Cause::RestoreFailed => {
             "Fix the reported cause, such as a full disk or a missing backup file, and keep all data \
-             directories. The node retries by itself while all initial members are running."
+             directories. The node retries by itself while all founders are running."
         }
         Cause::BootstrapForbidden => {
             "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
              a backup into new directories. For a first start, unset SIXBELLS_BOOTSTRAP until the \
              cluster has formed."
         }
-        Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
+        Cause::PeersDiffer => "Give all founders the same `peers`, then restart them.",
         Cause::LoopbackAddress => {
             "Restart that node with an address that the other machines can reach: `listen` sets \
              where it listens, and `peers` or `advertise` where the others connect."

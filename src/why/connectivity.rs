@@ -225,7 +225,7 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
     )]
 }
 
-/// Detects quorum loss, or a bootstrap that is waiting for initial members.
+/// Detects quorum loss, or a bootstrap that is waiting for founders.
 pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     // `address_changed` and `outbound_blocked` report these cases, in which the unreachable voters
     // may well be running.
@@ -268,7 +268,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
                 "The cluster has not formed yet, because {} did not respond.",
                 format_nodes(&missing)
             ),
-            "Start all initial members with the same `peers`; bootstrap requires every one of \
+            "Start all founders with the same `peers`; bootstrap requires every one of \
              them.",
         )
     };

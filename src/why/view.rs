@@ -20,7 +20,7 @@ use crate::{
 pub(super) struct ClusterView<'a> {
     pub(super) reports: &'a [Report],
     pub(super) unreachable: &'a BTreeMap<NodeId, UnreachableMember>,
-    /// The voters or, before the cluster exists, the configured initial members.
+    /// The voters or, before the cluster exists, the configured founders.
     pub(super) voters: BTreeSet<NodeId>,
     /// The voters and the learners. Empty before the cluster exists.
     members: BTreeSet<NodeId>,

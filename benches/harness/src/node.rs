@@ -40,7 +40,7 @@ pub(crate) struct NodeSpec {
     pub(crate) link: Link,
     pub(crate) dir: PathBuf,
     pub(crate) listen: String,
-    /// The initial members, including this node. Empty if the node will join an existing cluster.
+    /// The founders, including this node. Empty if the node will join an existing cluster.
     pub(crate) peers: Vec<String>,
 }
 

@@ -152,7 +152,7 @@ impl Sixbells {
         Self::spawn(setup, group, Link::default())
     }
 
-    /// Like [`start`](Self::start), but with `link` between the initial members, and the timeouts
+    /// Like [`start`](Self::start), but with `link` between the founders, and the timeouts
     /// that the manual advises for it.
     ///
     /// # Errors
@@ -515,7 +515,7 @@ impl<V: Value> System for Sixbells<V> {
     }
 
     fn restart(&mut self, node_index: usize) -> anyhow::Result<()> {
-        let is_initial_member = node_index < self.setup.nodes;
+        let is_founder = node_index < self.setup.nodes;
         let spec = NodeSpec {
             id: node_index as u64 + 1,
             mode: self.setup.mode,
@@ -527,11 +527,7 @@ impl<V: Value> System for Sixbells<V> {
             link: self.link,
             dir: self.data_dir(node_index),
             listen: self.addrs[node_index].clone(),
-            peers: if is_initial_member {
-                self.addrs[..self.setup.nodes].to_vec()
-            } else {
-                Vec::new()
-            },
+            peers: if is_founder { self.addrs[..self.setup.nodes].to_vec() } else { Vec::new() },
         };
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--node", &spec.to_argument()]).stdin(Stdio::piped()).stdout(Stdio::piped());

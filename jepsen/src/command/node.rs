@@ -33,7 +33,7 @@ pub(crate) struct NodeArgs {
     /// Cluster name.
     #[arg(long)]
     cluster: String,
-    /// ID and listen address of an initial member. Repeat for each member. A replacement node
+    /// ID and listen address of a founder. Repeat for each member. A replacement node
     /// reuses the address of the member that it replaces.
     #[arg(long = "peer", value_name = "ID=ADDRESS", value_parser = parse_peer)]
     peers: Vec<(u64, String)>,

@@ -521,7 +521,7 @@ impl OperationLog {
 
     /// Logs the founders' membership, unless a membership is logged already. From then on, editing
     /// `peers` cannot change it.
-    pub(crate) fn save_initial_members(&self, members: EventualMembership) {
+    pub(crate) fn save_founders(&self, members: EventualMembership) {
         if self.state().metadata.members.is_none() {
             self.save_metadata(OperationLogEntry::Members(members), ignore_flush_result());
         }

@@ -326,7 +326,7 @@ impl<R: Runtime> SyncSender<R> {
                 && protocol.peers().awaiting_first_response().is_none()
                 && let Some(log) = self.store.log()
             {
-                log.save_initial_members(members);
+                log.save_founders(members);
             }
 
             if is_draining {

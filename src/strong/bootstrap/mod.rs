@@ -67,7 +67,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial polling interval. Members that are started together come up within milliseconds.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-const FORBIDDEN: &str = "all initial members have empty data directories, and `bootstrap` \
+const FORBIDDEN: &str = "all founders have empty data directories, and `bootstrap` \
     (SIXBELLS_BOOTSTRAP) is false, so they will not form a new cluster";
 
 /// The state of this process's part in the bootstrap.
@@ -89,7 +89,7 @@ enum NextRound {
     Never,
 }
 
-/// Forms a new cluster with the other initial members, either empty or from a backup.
+/// Forms a new cluster with the other founders, either empty or from a backup.
 pub(crate) struct Bootstrap<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prober: Arc<Prober<R>>,

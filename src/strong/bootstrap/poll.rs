@@ -119,7 +119,7 @@ impl<R: Runtime> Bootstrap<R> {
     /// Returns whether the `peers` list of `node` matches, and raises a warning if not.
     pub(super) fn check_peer_list(&self, node: NodeId, remote_peers: &Peers) -> bool {
         let Some(mismatch) = self.peer_list_mismatch(node, remote_peers) else { return true };
-        let advice = "To fix this, give all initial members the same list, then restart them";
+        let advice = "To fix this, give all founders the same list, then restart them";
         self.ctx.warnings.raise(WarningKind::PeerMismatch(node), format!("{mismatch}. {advice}"));
         false
     }

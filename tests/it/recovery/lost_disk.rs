@@ -94,7 +94,7 @@ async fn wiped_node_cannot_acknowledge_entries() {
     cluster.increment(leader, 1, 1).await.unwrap();
 }
 
-/// The initial member with the lowest ID bootstraps the cluster. If it did so again after being
+/// The founder with the lowest ID bootstraps the cluster. If it did so again after being
 /// wiped, two clusters would accept writes.
 #[tokio::test(start_paused = true)]
 async fn wiped_first_node_does_not_bootstrap_second_cluster() {

@@ -261,7 +261,7 @@ async fn cluster_with_replacement() -> Deployment {
 }
 
 /// Restarts nodes 1 to 3 on empty disks, so that they form a new, empty cluster.
-async fn wipe_initial_members(deployment: &mut Deployment) {
+async fn wipe_founders(deployment: &mut Deployment) {
     for (_, addr) in PEERS {
         deployment.wipe(addr).await;
     }
@@ -274,7 +274,7 @@ async fn wipe_initial_members(deployment: &mut Deployment) {
 async fn empty_cluster_is_fenced_while_member_with_data_runs() {
     let mut deployment = cluster_with_replacement().await;
 
-    wipe_initial_members(&mut deployment).await;
+    wipe_founders(&mut deployment).await;
     for (_, addr) in PEERS {
         deployment.wait_for_warning(addr, "node 4 has the data").await;
         deployment.assert_fenced(addr, "empty disks").await;
@@ -296,7 +296,7 @@ async fn empty_cluster_is_fenced_while_member_with_data_runs() {
 async fn empty_cluster_reports_no_staleness_bound_once_fenced() {
     let mut deployment = cluster_with_replacement().await;
     deployment.stop("n4").await;
-    wipe_initial_members(&mut deployment).await;
+    wipe_founders(&mut deployment).await;
     let handle = deployment.nodes["n1"].handle();
     with_retries(async || handle.read_within(Duration::ZERO, 1).await).await;
     assert!(handle.read_with_age(1).await.unwrap().age.is_some());

@@ -46,7 +46,7 @@ impl StateMachine for Account {
     }
 }
 
-/// The initial members of a cluster of three.
+/// The founders of a cluster of three.
 pub(crate) const IDS: [u64; 3] = [1, 2, 3];
 
 /// The running nodes of a cluster. Dereferences to their [`Hosts`], for faults.
@@ -66,7 +66,7 @@ impl<S: StateMachine> EventualCluster<S> {
         Self { nodes: BTreeMap::new(), traffic: hosts.record_traffic(), hosts }
     }
 
-    /// Starts the initial members that are not running, and waits until all have made contact.
+    /// Starts the founders that are not running, and waits until all have made contact.
     pub(crate) async fn start_all(&mut self) {
         for id in 1..=self.size {
             if !self.nodes.contains_key(&id) {
@@ -84,7 +84,7 @@ impl<S: StateMachine> EventualCluster<S> {
         self.start_node_at(id, &addr(id)).await;
     }
 
-    /// Starts node `id` at `node_addr`. Its peers are the initial members and itself.
+    /// Starts node `id` at `node_addr`. Its peers are the founders and itself.
     pub(crate) async fn start_node_at(&mut self, id: u64, node_addr: &str) {
         let mut peers: BTreeMap<_, _> = (1..=self.size).map(|id| (id, addr(id))).collect();
         peers.insert(id, node_addr.to_owned());

@@ -91,7 +91,7 @@ pub(crate) struct Hosts {
     pub(crate) wrap_transport: WrapTransport,
     /// Wraps the disk of each node that starts from now on, to inject disk faults.
     pub(crate) wrap_disk: WrapDisk,
-    /// The initial members have the IDs from 1 to `size`.
+    /// The founders have the IDs from 1 to `size`.
     pub(super) size: u64,
 }
 
@@ -116,7 +116,7 @@ impl Hosts {
         Self::new(size, config)
     }
 
-    /// Returns a builder, which lists the peers only if `id` is an initial member.
+    /// Returns a builder, which lists the peers only if `id` is a founder.
     pub(crate) fn builder<S: StateMachine>(&self, id: u64) -> Builder<S> {
         let builder = Node::builder(id).config(self.config.clone());
         if id > self.size {
@@ -171,7 +171,7 @@ impl Hosts {
         self.try_start_eventual(id).await.unwrap()
     }
 
-    /// Returns a client of the initial members, with the network address `client`.
+    /// Returns a client of the founders, with the network address `client`.
     pub(crate) fn client<S: StateMachine>(&self) -> Client<S> {
         self.connect("client", ClientConfig::default(), &Vec::from_iter(1..=self.size))
     }

@@ -12,7 +12,7 @@ use crate::support::{free_ports, real_time, wait_for_leader};
 /// For a node in eventual mode, or one that the test owns, call [`TcpCluster::builder`].
 pub(crate) struct TcpCluster<S: StateMachine> {
     pub(crate) nodes: BTreeMap<u64, Node<S>>,
-    /// The addresses of the initial members, in the order of their IDs.
+    /// The addresses of the founders, in the order of their IDs.
     pub(crate) addrs: Vec<String>,
     pub(crate) config: Config,
     pub(crate) log_engine: LogEngine,
@@ -42,7 +42,7 @@ impl<S: StateMachine> TcpCluster<S> {
         cluster
     }
 
-    /// Starts the initial members, with the settings that `configure` adds.
+    /// Starts the founders, with the settings that `configure` adds.
     pub(crate) async fn start_all(&mut self, configure: &dyn Fn(Builder<S>) -> Builder<S>) {
         for id in 1..=self.addrs.len() as u64 {
             self.start_with(id, configure(self.builder(id))).await;
@@ -57,7 +57,7 @@ impl<S: StateMachine> TcpCluster<S> {
         self.nodes.insert(id, builder.start().await.unwrap());
     }
 
-    /// Returns a builder, which lists the peers only if `id` is an initial member.
+    /// Returns a builder, which lists the peers only if `id` is a founder.
     pub(crate) fn builder(&self, id: u64) -> Builder<S> {
         let builder = Node::builder(id)
             .data_dir(self.path(&id.to_string()))
@@ -82,7 +82,7 @@ impl<S: StateMachine> TcpCluster<S> {
         wait_for_leader(&self.nodes).await
     }
 
-    /// Connects a client of the initial members, whose deadline outlasts an election.
+    /// Connects a client of the founders, whose deadline outlasts an election.
     pub(crate) async fn client(&self) -> Client<S> {
         Client::connect(&self.addrs, real_time::client_config()).await.unwrap()
     }

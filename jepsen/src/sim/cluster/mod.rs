@@ -101,7 +101,7 @@ impl<S: StateMachine> HostState<S> {
 /// How a cluster is bootstrapped. By default, it starts empty and on the new application version.
 #[derive(Debug)]
 pub(crate) struct BootstrapOptions<S: StateMachine> {
-    /// The old application version that the initial members run.
+    /// The old application version that the founders run.
     pub(crate) old_version: Option<OldVersion<S>>,
     /// The backup that node 1 restores.
     pub(crate) backup: Option<PathBuf>,
@@ -252,12 +252,12 @@ impl<S: StateMachine> Cluster<S> {
         self.plan.watched
     }
 
-    /// Returns the number of initial members.
+    /// Returns the number of founders.
     pub(crate) fn initial_size(&self) -> u64 {
         self.plan.nodes
     }
 
-    /// Returns whether `node` was an initial member.
+    /// Returns whether `node` was a founder.
     pub(crate) fn is_initial(&self, node: Host) -> bool {
         self.lock().get(&node).is_some_and(|server| server.kind == HostKind::InitialMember)
     }
@@ -416,7 +416,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Returns the options for the node's next start.
     pub(crate) fn start_options(&self, node: Host) -> StartOptions {
         let listen_addr = self.address_of(node);
-        // If the only initial member loses its disk, none of its configured peers can tell it that
+        // If the only founder loses its disk, none of its configured peers can tell it that
         // the cluster already exists. Give it no `peers`, or it would bootstrap a second cluster.
         let must_not_bootstrap = self.plan.nodes == 1 && *self.lost_node() == Some(node);
         let mut peers = Vec::new();

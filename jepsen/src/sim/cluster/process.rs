@@ -37,7 +37,7 @@ pub(crate) struct StartOptions {
     pub(crate) node: Host,
     pub(crate) listen: String,
     pub(crate) config: Config,
-    /// The initial members. Empty for a node that joins later.
+    /// The founders. Empty for a node that joins later.
     pub(crate) peers: Vec<(Host, String)>,
     /// The addresses through which the node joins by itself.
     pub(crate) seeds: Option<Vec<String>>,

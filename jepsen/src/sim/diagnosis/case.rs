@@ -47,7 +47,7 @@ pub enum DiagnosisCase {
     OlderDisk,
     /// A second process runs on a copy of a member's disk, alongside the original.
     SecondCopy,
-    /// One initial member is configured with different `peers`.
+    /// One founder is configured with different `peers`.
     OtherPeers,
     /// The leader crashed after it had added a new member as a learner.
     HalfChange,

@@ -64,10 +64,10 @@ pub enum OperatorAction {
     Recover(u64),
     /// Takes a backup.
     Backup,
-    /// Restores a backup on the initial members, with empty disks. Index 0 is the newest backup. If
+    /// Restores a backup on the founders, with empty disks. Index 0 is the newest backup. If
     /// the flag is `true`, the other hosts keep running.
     Restore(u64, bool),
-    /// Bootstraps a new cluster on the initial members, with empty disks. If the flag is `true`,
+    /// Bootstraps a new cluster on the founders, with empty disks. If the flag is `true`,
     /// the other hosts keep running.
     Wipe(bool),
     /// Sets all wall clocks hours ahead, until the next restore, wipe or forced recovery.

@@ -235,7 +235,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     Ok((FinalState { episodes, healed: healed_at, ..final_state }, artifacts))
 }
 
-/// Starts the initial members concurrently, and then their supervisor.
+/// Starts the founders concurrently, and then their supervisor.
 async fn start_nodes<S: StateMachine>(cluster: &Arc<Cluster<S>>, plan: &Plan) {
     let starts: Vec<_> = (1..=plan.nodes)
         .map(|node| {
