@@ -127,7 +127,7 @@ impl<S: StateMachine> MemoryCluster<S> {
             loop {
                 for (id, node) in &self.running {
                     let is_leader = || node.status().role == Role::Leader;
-                    // The read may also succeed through a successor, so check the role again.
+                    // The read may also succeed through a new leader, so check the role again.
                     if is_leader() && node.read_with(|_| ()).await.is_ok() && is_leader() {
                         return *id;
                     }

@@ -2,7 +2,7 @@
 //!
 //! They are stored in the file "belonging", separately from the node's immutable identity.
 //!
-//! - The [cluster ID](crate::transport) tells a cluster from its successor after a forced recovery
+//! - The [cluster ID](crate::transport) tells a cluster from the new one after a forced recovery
 //!   from quorum loss.
 //! - The *incarnation* identifies one run of the node. It is the boot counter, followed by 16
 //!   random bits. The node presents it and the cluster ID in every handshake (see `HandshakeInfo`).

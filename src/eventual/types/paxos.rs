@@ -47,7 +47,7 @@ pub(crate) enum PaxosResponse {
 /// An acceptor's durable state for one Paxos instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AcceptorState {
-    /// The ID and members of the membership whose successor is being chosen.
+    /// The ID and members of the membership that is being replaced.
     instance: (MembershipId, BTreeSet<NodeId>),
     promised: Ballot,
     accepted: Option<(Ballot, EventualMembership)>,

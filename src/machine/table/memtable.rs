@@ -60,7 +60,7 @@ pub(super) struct KeyRange {
 }
 
 /// Returns the smallest key greater than `key`.
-pub(super) fn successor(key: &[u8]) -> EncodedKey {
+pub(super) fn key_after(key: &[u8]) -> EncodedKey {
     key.iter().copied().chain([0]).collect()
 }
 
@@ -72,11 +72,11 @@ impl KeyRange {
     pub(super) fn from_bounds(from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Self {
         let from = match from {
             Bound::Included(key) => key.into(),
-            Bound::Excluded(key) => successor(&key),
+            Bound::Excluded(key) => key_after(&key),
             Bound::Unbounded => EncodedKey::default(),
         };
         let to = match to {
-            Bound::Included(key) => Some(successor(&key)),
+            Bound::Included(key) => Some(key_after(&key)),
             Bound::Excluded(key) => Some(key.into()),
             Bound::Unbounded => None,
         };
@@ -112,7 +112,7 @@ impl KeyRange {
 
     /// Returns the range that contains only `key`.
     pub(super) fn single(key: &EncodedKey) -> Self {
-        Self { from: key.clone(), to: Some(successor(key)) }
+        Self { from: key.clone(), to: Some(key_after(key)) }
     }
 }
 

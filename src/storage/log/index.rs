@@ -82,7 +82,7 @@ impl WalIndex {
     /// Removes obsolete segments from the index, and returns their paths.
     pub(crate) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
         let mut obsolete = Vec::new();
-        // The oldest segment is obsolete if it has a successor and holds no live entry.
+        // The oldest segment is obsolete if a later one exists and it holds no live entry.
         while let Some(next) = self.segments.get(1)
             && self
                 .locations

@@ -23,7 +23,7 @@ const RETRY_JITTER_MS: u64 = 50;
 impl<R: Runtime> NodeContext<R> {
     /// Sends an RPC to the leader, and stops waiting if that node loses leadership.
     ///
-    /// A partitioned leader may never respond, whereas its successor can resolve a retry. The
+    /// A partitioned leader may never respond, whereas a new leader can resolve a retry. The
     /// future is boxed to keep the futures of locally served requests small.
     pub(crate) fn call_leader<'a, T: DeserializeOwned + Send + 'a>(
         &'a self,

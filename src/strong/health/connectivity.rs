@@ -215,7 +215,7 @@ impl<R: Runtime> HealthMonitor<R> {
                      has replaced this one, as after a restore, stop this node. To continue from \
                      this node's data instead, stop that cluster first, and disable its services"
                 )),
-                RecoveryObstacle::Successor => Some(format!(
+                RecoveryObstacle::Replacement => Some(format!(
                     "a newer member of this cluster runs at {addr}, and has entries that this node \
                      lacks. Run `sixbells why` against that member"
                 )),

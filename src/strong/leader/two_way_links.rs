@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! - A successor must pass the same check. Otherwise it might lose the election, or hand leadership
+//! - A transferee must pass the same check. Otherwise it might lose the election, or hand leadership
 //!   back again.
 //! - The calls use the control lane and are answered from memory, so that a full queue, a slow disk
 //!   or a slow `apply` does not look like a broken link.
@@ -80,8 +80,8 @@ impl<R: Runtime> LeaderService<R> {
     async fn hand_over_to_linked_voter(&self, backoff: &mut HandoverBackoff<R>) {
         let mut answers = self.ask_voters(&rpc::HasTwoWayQuorum, |_| true);
         while let Some(answer) = answers.next().await {
-            if let Ok(Some(successor)) = answer
-                && self.hand_over(successor, "too few voters can call this node", backoff).await
+            if let Ok(Some(transferee)) = answer
+                && self.hand_over(transferee, "too few voters can call this node", backoff).await
             {
                 return;
             }

@@ -6,7 +6,7 @@
 //! - openraft gets the longest heartbeat interval that it accepts, because our network adapter
 //!   abandons a heartbeat after one interval. Our own heartbeat loop sets the actual rate.
 //! - Leader restore is off. It makes a restarted leader campaign at once, without a pre-vote, which
-//!   could depose its successor. A restarted leader must also never resume its old term: the
+//!   could depose the new leader. A restarted leader must also never resume its old term: the
 //!   followers alone can commit an entry, so it could give that log ID to another command.
 
 use std::time::Duration;

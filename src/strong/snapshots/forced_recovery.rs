@@ -270,7 +270,7 @@ fn describe_obstacle(obstacle: RecoveryObstacle, node: NodeId, addr: &str) -> St
              proxy or sidecar does that for a dead node, but so does an overloaded node. If you \
              are sure that the node is permanently lost, append `!` to its ID, as in `{node}!`"
         ),
-        RecoveryObstacle::Successor => format!(
+        RecoveryObstacle::Replacement => format!(
             "another member of this cluster runs at {addr}, the address of node {node}, and has \
              applied entries that this node lacks. This data directory is out of date. Run \
              `sixbells why` against that member. To discard those entries and recover from this \

@@ -8,7 +8,7 @@
 //!
 //! - A member that rejects a connection counts as alive and blocks a forced recovery, unless the
 //!   operator states that another node now has its address. So does a member of another cluster
-//!   at that address, but not an empty node. So does the member's successor, if it has applied
+//!   at that address, but not an empty node. So does the member's replacement, if it has applied
 //!   entries that the survivor lacks.
 //! - A member that was not declared lost blocks a forced recovery only if it has been recovered
 //!   itself, and responds from its own disk.
@@ -170,7 +170,7 @@ pub(crate) enum RecoveryObstacle {
     /// A member of another cluster runs at that address.
     OtherCluster,
     /// Another member of this cluster runs at that address, and is ahead of the survivor.
-    Successor,
+    Replacement,
 }
 
 /// Decides whether `probe` rules out a forced recovery of cluster `cluster_id` without `member`.
@@ -191,7 +191,7 @@ pub(crate) fn recovery_obstacle(
         LostMemberProbe::Responded { cluster_id: Some(other @ 1..), applied, .. }
             if other == cluster_id && applied > Some(last) =>
         {
-            Some(RecoveryObstacle::Successor)
+            Some(RecoveryObstacle::Replacement)
         }
         _ if is_addr_reassigned => None,
         // Clusters that predate cluster IDs all have ID 0, so it does not identify this one.

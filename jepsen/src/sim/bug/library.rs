@@ -169,7 +169,7 @@ fn split_in_halves(plan: &mut Plan) {
 
 /// Repeatedly cuts all power, and isolates the next leader before it learns the commit index. That
 /// leader keeps appending client writes until it receives a snapshot that conflicts with them. Its
-/// successor is not disturbed.
+/// next leader is not disturbed.
 fn conflicting_snapshots(plan: &mut Plan) {
     high_load(plan);
     plan.think = Duration::from_millis(150);

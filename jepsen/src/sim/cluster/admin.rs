@@ -130,7 +130,7 @@ impl<S: StateMachine> Cluster<S> {
             self.ask(leader, move |running| async move { running.remove(node).await }).await;
         if matches!(removed, Some(Ok(()))) {
             if node == leader && self.is_watched() {
-                // Let it hand over, so that its leader task could overlap its successor's.
+                // Let it hand over, so that its leader task could overlap the next one.
                 SimRuntime::sleep(Duration::from_secs(1)).await;
             }
             self.retire(node);

@@ -152,7 +152,7 @@ impl OperatorAction {
     }
 
     /// Picks an action that an operator would plausibly take after this one, if there is any.
-    fn likely_successor(self, rng: &mut SmallRng) -> Option<Self> {
+    fn likely_next(self, rng: &mut SmallRng) -> Option<Self> {
         let index = rng.random_range(0..9);
         let keep_others_running = rng.random();
         let move_all = Self::Move(Members::All, Peers::New);
@@ -185,9 +185,8 @@ pub(crate) fn generate_operator_actions(rng: &mut SmallRng) -> Vec<Fault> {
     let mut last: Option<OperatorAction> = None;
     let count = rng.random_range(3..=8);
     let next = |_| {
-        let successor =
-            last.filter(|_| rng.random_bool(0.75)).and_then(|last| last.likely_successor(rng));
-        let action = successor.unwrap_or_else(|| OperatorAction::random(rng));
+        let next = last.filter(|_| rng.random_bool(0.75)).and_then(|last| last.likely_next(rng));
+        let action = next.unwrap_or_else(|| OperatorAction::random(rng));
         last = Some(action);
         Fault::Order { order: action, hurry: rng.random_bool(0.2) }
     };

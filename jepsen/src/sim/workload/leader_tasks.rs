@@ -7,7 +7,7 @@
 //! - `Lead::check` never succeeds on two nodes at once, unless a clock drifts or jumps. This holds
 //!   even for a paused process, whose next call fails.
 //! - Every task has a unique token, which is higher than those of earlier tasks on the same node.
-//! - Tokens never decrease in apply order, so a deposed leader cannot write after its successor.
+//! - Tokens never decrease in apply order, so a deposed leader cannot write after the next leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

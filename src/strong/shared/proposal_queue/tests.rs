@@ -105,7 +105,7 @@ fn dropped_submissions_close_their_channels() {
     assert!(queue.next_batch(false, WIDE).is_none());
 }
 
-/// A leader task that has ended must not interleave its writes with those of its successor.
+/// A leader task that has ended must not interleave its writes with those of the next task.
 #[test]
 fn write_from_ended_leader_task_is_rejected() {
     let queue = Arc::<ProposalQueue>::default();

@@ -27,7 +27,7 @@ async fn return_to_first_volume(fleet: &mut Fleet) {
 }
 
 #[test]
-fn recovery_is_refused_beside_the_successors_of_the_lost_members() {
+fn recovery_is_refused_beside_the_replacements_of_the_lost_members() {
     with_fleet(3, async |fleet| {
         return_to_first_volume(fleet).await;
 
