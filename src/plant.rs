@@ -4,7 +4,7 @@
 //! point, as in FoundationDB, forces a legal but unusual path. The functions that enable the hooks
 //! exist only with the `plant` Cargo feature (as in "to plant a bug").
 
-pub use crate::runtime::test_hooks::{injected_bugs::Bug, trial_replay::is_trial_replay};
+pub use crate::runtime::test_hooks::{dry_run::is_dry_run, injected_bugs::Bug};
 #[cfg(any(test, feature = "plant"))]
 pub use crate::runtime::{
     clock_skew::set_clock_skew,
@@ -18,3 +18,9 @@ pub use crate::runtime::{
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
 pub use crate::deprecated::plant::*;
+
+/// Returns whether this thread is applying commands to a copy of the state that it will discard.
+#[deprecated = "use `is_dry_run`"]
+pub fn is_trial_replay() -> bool {
+    is_dry_run()
+}

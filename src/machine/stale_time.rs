@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use crate::runtime::test_hooks::trial_replay::is_trial_replay;
+use crate::runtime::test_hooks::dry_run::is_dry_run;
 
 thread_local! {
     static READERS: RefCell<Vec<u64>> = const { RefCell::new(Vec::new()) };
@@ -16,7 +16,7 @@ thread_local! {
 #[cold]
 pub(super) fn record_read(position: u64) {
     // The trial cannot see the record of a thread that the command has spawned.
-    assert!(is_trial_replay(), "cluster time cannot be read while timers are paused");
+    assert!(is_dry_run(), "cluster time cannot be read while timers are paused");
     READERS.with_borrow_mut(|readers| {
         if readers.last() != Some(&position) {
             readers.push(position);

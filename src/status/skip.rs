@@ -33,7 +33,7 @@ pub(crate) struct Evidence {
     pub(crate) led_terms: BTreeSet<Term>,
     /// Whether the command has panicked here, which also proves that its entry is committed.
     pub(crate) saw_panic: bool,
-    /// Whether a trial replay applied the command without a panic.
+    /// Whether a dry run applied the command without a panic.
     pub(crate) replays_without_panic: bool,
     /// Whether this member has durably promised not to apply the command.
     pub(crate) is_pledged: bool,

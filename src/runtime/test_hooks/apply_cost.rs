@@ -6,7 +6,7 @@
 
 use std::{any::Any, cell::Cell, panic::resume_unwind, time::Duration};
 
-use super::trial_replay::is_trial_replay;
+use super::dry_run::is_dry_run;
 use crate::runtime::{Instant, Runtime};
 
 /// How often a running call checks whether its cost has changed.
@@ -59,7 +59,7 @@ pub(crate) fn copy_cost(node_id: u64) -> Duration {
 /// Makes the calling `apply` or `tick` appear to run for as long as `cost` says, in a leader's trial.
 /// It then fails as if it had panicked. Outside a trial, it fails that way at once.
 pub fn get_stuck(cost: CostHook) -> ! {
-    if is_trial_replay() {
+    if is_dry_run() {
         STUCK_CALL.set(Some(StuckCall { cost, state: None }));
     }
     // Unlike `panic!`, this prints nothing.

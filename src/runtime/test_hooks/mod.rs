@@ -7,5 +7,5 @@
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod apply_cost;
 pub(crate) mod buggify;
+pub(crate) mod dry_run;
 pub(crate) mod injected_bugs;
-pub(crate) mod trial_replay;

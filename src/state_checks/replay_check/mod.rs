@@ -37,7 +37,7 @@ use crate::{
         erased::{MachineVtable, catch_panic},
         table::take_dirty_bytes,
     },
-    runtime::{self, Instant, Runtime, low_priority, test_hooks::trial_replay::as_trial_replay},
+    runtime::{self, Instant, Runtime, low_priority, test_hooks::dry_run::as_dry_run},
     storage::{Disk, markers::divergence_marker::DivergenceMarker, state_record::StateRecord},
     types::ids::LogId,
 };
@@ -197,7 +197,7 @@ impl ReplayCheck {
         let check = self.clone();
         let finished = R::blocking(move || {
             let run = || check.build.record_of(position, &replay(&data, position)?).ok();
-            let record = as_trial_replay(|| catch_panic(run)).ok().flatten();
+            let record = as_dry_run(|| catch_panic(run)).ok().flatten();
             // Writes to the copy's tables must not count towards the next checkpoint.
             take_dirty_bytes();
             (data, record)

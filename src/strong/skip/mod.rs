@@ -20,7 +20,7 @@
 //!   otherwise. A crash can lose the latest commit index, so two more checks apply. First, only a
 //!   leader acknowledges writes, and only those that it appended. Every leader that appended the
 //!   command or a later one, such as a retry, must therefore have a panic record for that term.
-//!   Second, a member without a record must panic in a trial replay. One case remains undetected: a
+//!   Second, a member without a record must panic in a dry run. One case remains undetected: a
 //!   follower applied the command, lost its commit index in a crash, and now panics on the command.
 //!   That follower may have served a read, but no write was acknowledged.
 //! - **A member is unreachable.** It may have applied the command, so nothing is decided. This

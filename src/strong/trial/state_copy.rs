@@ -16,7 +16,7 @@ use crate::{
         stale_time,
         table::{TableLease, take_dirty_bytes},
     },
-    runtime::{Runtime, panics::catch_unwind, test_hooks::trial_replay::as_trial_replay},
+    runtime::{Runtime, panics::catch_unwind, test_hooks::dry_run::as_dry_run},
     strong::{
         raft::state::{ReplicatedState, SharedState},
         shared::{proposal_queue::BatchResult, stats::apply_progress::RunningCall},
@@ -125,7 +125,7 @@ impl<R: Runtime> StateCopy<R> {
         let is_time_stale = batch.time().is_none() && self.state.cluster_time().is_some();
         self.state.applier_mut().is_time_stale = is_time_stale;
         let apply = || self.state.apply(self.last, EntryPayload::Normal(batch), call);
-        let result = as_trial_replay(|| catch_unwind(apply));
+        let result = as_dry_run(|| catch_unwind(apply));
         // Writes to the copy's tables must not count towards the next checkpoint.
         take_dirty_bytes();
 

@@ -2,12 +2,12 @@
 //!
 //! [`SimObserver`] reports what a [`Subject`] applies and restores to the
 //! [`oracle`](crate::sim::invariants::oracle)s and the trace. It also tells the state machine which
-//! injected bug is active. It has no state of its own. It does not report the trial replay of a new
+//! injected bug is active. It has no state of its own. It does not report the dry run of a new
 //! build, which runs on a copy of the state.
 
 use std::any::type_name;
 
-use sixbells::{At, StateMachine, plant::is_trial_replay};
+use sixbells::{At, StateMachine, plant::is_dry_run};
 
 use crate::{
     machine::instrumented::{self, Witness},
@@ -35,7 +35,7 @@ const DIVERGING_NODE: Host = 2;
 
 impl Witness for SimObserver {
     fn applied(number: u64, position: u64, chain: u64) {
-        if is_trial_replay() {
+        if is_dry_run() {
             if !world::panics::are_enabled() {
                 world::reach("a redeployed node checked its replay");
             }
@@ -47,7 +47,7 @@ impl Witness for SimObserver {
     }
 
     fn placed(position: u64, at: &At) {
-        if is_trial_replay() {
+        if is_dry_run() {
             return;
         }
         let node = world::current_host();
@@ -57,7 +57,7 @@ impl Witness for SimObserver {
     }
 
     fn ticked(position: u64, at: &At) {
-        if is_trial_replay() {
+        if is_dry_run() {
             return;
         }
         let node = world::current_host();
@@ -74,7 +74,7 @@ impl Witness for SimObserver {
     }
 
     fn restored(position: u64, chain: u64) {
-        if is_trial_replay() {
+        if is_dry_run() {
             return;
         }
         world::observe(&Observation::Restored { node: world::current_host(), position, chain });

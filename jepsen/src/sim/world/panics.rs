@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
-use sixbells::{Time, plant::is_trial_replay};
+use sixbells::{Time, plant::is_dry_run};
 
 use super::{Host, current_host, now, reach, with_world};
 use crate::machine::digest::digest;
@@ -187,7 +187,7 @@ pub(crate) fn strikes(number: u64) -> bool {
         return false;
     }
 
-    if is_trial_replay() {
+    if is_dry_run() {
         reach("panics: a command panicked in a trial");
     } else {
         reach("panics: a logged command panicked");
