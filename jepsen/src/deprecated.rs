@@ -182,3 +182,32 @@ impl<S: StateMachine> Cluster<S> {
 impl<S: StateMachine> Record<S> {
     forward!(under_way(self: &Self) -> usize => Record::in_flight);
 }
+
+/// Translates the former name of an injected bug, as commands and saved cases may have it.
+pub(crate) fn current_bug_name(name: &str) -> &str {
+    match name {
+        "damage-cut" => "corruption-truncated",
+        "truncate-forgets" => "truncation-not-durable",
+        "reply-passes-for-fresh" => "stale-heartbeat-confirms",
+        "fresh-retry" => "retry-renumbered",
+        "floor-ignored" => "late-duplicate-applied",
+        "cut-before-kept" => "truncate-before-snapshot",
+        "duty-goes-on" => "task-outlives-leadership",
+        "own-time" => "entry-time-from-local-clock",
+        "survivor-forgets" => "recovery-drops-log",
+        "schism-unnoticed" => "split-brain-undetected",
+        "refusal-is-loss" => "refused-peer-counted-lost",
+        "data-forgotten" => "wiped-node-serves-alone",
+        "rival-untold" => "fork-not-notified",
+        "same-index" => "restore-reuses-indexes",
+        "token-falls" => "restore-lowers-token",
+        "late-applied" => "late-operation-not-replayed",
+        "promise-too-early" => "final-too-early",
+        "retired-returns" => "retired-disk-rejoins",
+        "answers-forgotten" => "restart-drops-notices",
+        "one-sided-list" => "minority-removes-members",
+        "no-heir" => "notices-not-inherited",
+        "letter-twice" => "duplicate-notice",
+        _ => name,
+    }
+}

@@ -168,7 +168,7 @@ fn split_in_halves(plan: &mut Plan) {
 }
 
 /// Repeatedly cuts all power, and isolates the next leader before it learns the commit index. That
-/// leader keeps appending client writes until it receives a snapshot that conflicts with them. Its
+/// leader keeps appending client writes until it receives a snapshot that conflicts with them. The
 /// next leader is not disturbed.
 fn conflicting_snapshots(plan: &mut Plan) {
     high_load(plan);
@@ -230,7 +230,7 @@ bugs! { STRONG Strong:
         "the WAL accepts a torn record as complete";
     "tear-is-damage" Bug::Library(Lib::TearIsDamage), 60, &[3], CRASHES, many_blackouts,
         "the WAL mistakes reordered sector writes for corruption";
-    "damage-cut" Bug::Library(Lib::DamageCut), 150, &[3, 5], &[Kind::Rot], high_load,
+    "corruption-truncated" Bug::Library(Lib::DamageCut), 150, &[3, 5], &[Kind::Rot], high_load,
         "the WAL mistakes corruption for a torn write and truncates it";
     "cache-believed" Bug::Library(Lib::CacheBelieved), 100, &[3],
         &[Kind::SyncFails, Kind::Power, Kind::Blackout], high_load,
@@ -241,7 +241,7 @@ bugs! { STRONG Strong:
         "a new WAL segment gets its final name before its contents are durable";
     "log-name-unsynced" Bug::Library(Lib::LogNameUnsynced), 60, &[3], CRASHES, high_load,
         "the directory is not fsynced after a WAL segment is created";
-    "truncate-forgets" Bug::Library(Lib::TruncateForgets), 40, &[3, 5],
+    "truncation-not-durable" Bug::Library(Lib::TruncateForgets), 40, &[3, 5],
         &[Kind::Partition, Kind::Blackout], blackout_after_truncation,
         "truncated log entries reappear after a restart";
     "save-ahead-of-log" Bug::Library(Lib::SaveAheadOfLog), 60, &[3], CRASHES, save_every_entry,
@@ -276,15 +276,15 @@ bugs! { STRONG Strong:
         "a follower's read needs only the leader, although the two are no majority";
     "lease-read" Bug::Library(Lib::LeaseRead), 300, &[3], &[Kind::Skew], high_load,
         "a leader with a slow clock serves reads after its lease has expired";
-    "reply-passes-for-fresh" Bug::Library(Lib::ReplyPassesForFresh), 40, &[3],
+    "stale-heartbeat-confirms" Bug::Library(Lib::ReplyPassesForFresh), 40, &[3],
         &[Kind::Pause, Kind::Partition], paused_leaders,
         "a paused leader treats a stale response as confirmation of its leadership";
     "no-dedup" Bug::Library(Lib::NoDedup), 20, &[3],
         &[Kind::Duplicates, Kind::Loss, Kind::Resets], high_load,
         "retries are not deduplicated";
-    "fresh-retry" Bug::Library(Lib::FreshRetry), 20, &[3], &[Kind::Loss, Kind::Resets], high_load,
+    "retry-renumbered" Bug::Library(Lib::FreshRetry), 20, &[3], &[Kind::Loss, Kind::Resets], high_load,
         "each retry gets a new sequence number";
-    "floor-ignored" Bug::Library(Lib::FloorIgnored), 100, &[3],
+    "late-duplicate-applied" Bug::Library(Lib::FloorIgnored), 100, &[3],
         &[Kind::Duplicates, Kind::SlowLinks], high_load,
         "a delayed duplicate of a command is applied again";
     "expired-session-applies" Bug::Library(Lib::ExpiredSessionApplies), 100, &[3],
@@ -302,7 +302,7 @@ bugs! { STRONG Strong:
     "purge-early" Bug::Library(Lib::PurgeEarly), 60, &[3],
         &[Kind::Power, Kind::Blackout, Kind::PowerDuring], many_snapshots,
         "the log is purged before the snapshot is durable";
-    "cut-before-kept" Bug::Library(Lib::CutBeforeKept), 200, &[3],
+    "truncate-before-snapshot" Bug::Library(Lib::CutBeforeKept), 200, &[3],
         &[Kind::Blackout, Kind::Partition], conflicting_snapshots,
         "a conflicting log is truncated before the received snapshot is durable";
     "snapshot-without-last-entry" Bug::Library(Lib::SnapshotWithoutLastEntry), 40, &[3],
@@ -339,27 +339,27 @@ bugs! { STRONG Strong:
         "a node skips a change when it fetches missing changes from a peer";
     "token-repeated" Bug::Library(Lib::TokenRepeated), 40, &[3], &[Kind::Partition], with_watches,
         "a restarted leader task reuses its fencing token";
-    "duty-goes-on" Bug::Library(Lib::DutyGoesOn), 40, &[3], &[Kind::Transfer, Kind::Partition], with_watches,
+    "task-outlives-leadership" Bug::Library(Lib::DutyGoesOn), 40, &[3], &[Kind::Transfer, Kind::Partition], with_watches,
         "a leader task keeps writing after its node has lost leadership";
     "age-ignored" Bug::Library(Lib::AgeIgnored), 40, &[3], &[Kind::Partition], with_watches,
         "a bounded-staleness read ignores its bound";
-    "own-time" Bug::Library(Lib::OwnTime), 20, &[3], &[Kind::Kill], high_load,
+    "entry-time-from-local-clock" Bug::Library(Lib::OwnTime), 20, &[3], &[Kind::Kill], high_load,
         "a member uses its own wall clock as an entry's timestamp";
-    "survivor-forgets" Bug::Library(Lib::SurvivorForgets), 20, &[3], &[Kind::Recover], unchanged,
+    "recovery-drops-log" Bug::Library(Lib::SurvivorForgets), 20, &[3], &[Kind::Recover], unchanged,
         "forced recovery discards the log entries after the last snapshot";
-    "schism-unnoticed" Bug::Library(Lib::SchismUnnoticed), 10, &[3, 5], &[Kind::Schism], unchanged,
+    "split-brain-undetected" Bug::Library(Lib::SchismUnnoticed), 10, &[3, 5], &[Kind::Schism], unchanged,
         "both sides of a split brain keep acknowledging writes";
-    "refusal-is-loss" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::Schism], unchanged,
+    "refused-peer-counted-lost" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::Schism], unchanged,
         "forced recovery treats peers that reject connections as lost";
     "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[Kind::Order], restore_beside_added_member,
         "a forced recovery is offered and accepted beside a restored cluster";
     "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::Schism], unchanged,
         "a member obeys a removal notice from a different cluster";
-    "data-forgotten" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
+    "wiped-node-serves-alone" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
         "a node that lost its disk serves as a new single-node cluster";
     "movers-apart" Bug::Library(Lib::MoversApart), 100, &[3], &[Kind::MoveMost], lagging_follower_stays,
         "members that change address at the same time do not rediscover each other";
-    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], recover_without_name_resolution,
+    "fork-not-notified" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], recover_without_name_resolution,
         "a live cluster does not notify a cluster that was force-recovered from it";
     "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recover_while_partitioned,
         "a follower detects a split brain, but does not notify its leader";
@@ -371,9 +371,9 @@ bugs! { STRONG Strong:
         "an empty cluster keeps serving after a member with the data contacts it";
     "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], short_safety_phase,
         "writes from a client behind a load balancer are not forwarded to the leader";
-    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], restore_twice,
+    "restore-reuses-indexes" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], restore_twice,
         "two restores of the same backup reuse log indexes";
-    "token-falls" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Order], restore_after_clock_skew,
+    "restore-lowers-token" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Order], restore_after_clock_skew,
         "fencing tokens decrease after a restore";
     "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[Kind::Order], short_safety_phase,
         "a watch keeps waiting for a position from a previous cluster";
@@ -403,9 +403,9 @@ bugs! { EVENTUAL Eventual:
     "ack-before-sync" Bug::Library(Lib::AckBeforeSync), 40, &[3],
         &[Kind::Power, Kind::Blackout], slow_fsyncs,
         "a write is acknowledged before it is durable";
-    "late-applied" Bug::Library(Lib::LateApplied), 40, &[3], &[Kind::Partition], high_load,
+    "late-operation-not-replayed" Bug::Library(Lib::LateApplied), 40, &[3], &[Kind::Partition], high_load,
         "later operations are not replayed when an operation arrives out of order";
-    "promise-too-early" Bug::Library(Lib::PromiseTooEarly), 60, &[3],
+    "final-too-early" Bug::Library(Lib::PromiseTooEarly), 60, &[3],
         &[Kind::Partition, Kind::Loss, Kind::SlowLinks], high_load,
         "operations become final while earlier operations can still arrive";
     "delay-for-clock" Bug::Library(Lib::DelayForClock), 40, &[3], &[Kind::Pause, Kind::SlowLinks],
@@ -414,14 +414,14 @@ bugs! { EVENTUAL Eventual:
         "a node whose disk was rolled back reuses operation IDs";
     "copy-unnoticed" Bug::Library(Lib::CopyUnnoticed), 10, &[3], &[Kind::CopiedDisk], high_load,
         "a duplicate node on a cloned disk goes undetected";
-    "retired-returns" Bug::Library(Lib::RetiredReturns), 10, &[3], &[Kind::ReturningDisk], high_load,
+    "retired-disk-rejoins" Bug::Library(Lib::RetiredReturns), 10, &[3], &[Kind::ReturningDisk], high_load,
         "a member rejoins with a disk that its peers have retired";
     "clock-trusted" Bug::Library(Lib::ClockTrusted), 10, &[3], &[Kind::WrongDate], high_load,
         "one fast wall clock advances the timestamps of all nodes";
     "finality-forgotten" Bug::Library(Lib::FinalityForgotten), 40, &[3],
         &[Kind::Kill, Kind::Partition], high_load,
         "final operations become tentative again after a restart";
-    "answers-forgotten" Bug::Library(Lib::AnswersForgotten), 40, &[3],
+    "restart-drops-notices" Bug::Library(Lib::AnswersForgotten), 40, &[3],
         &[Kind::Partition, Kind::Kill], high_load,
         "responses sent before a restart are revoked without a notice";
     "leaves-at-once" Bug::Library(Lib::LeavesAtOnce), 40, &[3], &[Kind::OlderDisk], high_load,
@@ -432,11 +432,11 @@ bugs! { EVENTUAL Eventual:
     "retry-applied" Bug::Library(Lib::NoDedup), 40, &[3],
         &[Kind::Duplicates, Kind::Loss, Kind::Resets], high_load,
         "retries are not deduplicated, on the same node or across nodes";
-    "one-sided-list" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[Kind::RemoveBoth], high_load,
+    "minority-removes-members" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[Kind::RemoveBoth], high_load,
         "a minority removes members during a partition";
-    "no-heir" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Close, Kind::Partition], high_load,
+    "notices-not-inherited" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Close, Kind::Partition], high_load,
         "no member takes over the revocation notices of a removed member";
-    "letter-twice" Bug::Library(Lib::LetterTwice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], high_load,
+    "duplicate-notice" Bug::Library(Lib::LetterTwice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], high_load,
         "a retried command produces two revocation notices";
     "slow-clock-trusted" Bug::Library(Lib::SlowClockTrusted), 10, &[3], &[Kind::WrongStart], high_load,
         "a node whose clock is behind wins every conflict";

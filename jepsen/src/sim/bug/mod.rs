@@ -138,8 +138,9 @@ impl BugSpec {
         false
     }
 
-    /// Looks up a bug by its command-line name.
+    /// Looks up a bug by its command-line name, or by a former name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
+        let name = crate::deprecated::current_bug_name(name);
         #[cfg(feature = "plant")]
         if let Some(obsolete) = library::OBSOLETE.iter().find(|entry| entry.name == name) {
             return Some(obsolete);

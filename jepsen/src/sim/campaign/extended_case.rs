@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn triggered_fault_is_saved_and_applies_without_the_bug() {
         let campaign =
-            Campaign { planted: BugSpec::named("cut-before-kept"), ..Campaign::default() };
+            Campaign { planted: BugSpec::named("truncate-before-snapshot"), ..Campaign::default() };
         let json = serde_json::to_vec(&campaign.extended_case(0, &[]).without_bug()).unwrap();
         assert!(ExtendedCase::from_json(&json).unwrap().triggered.is_some());
     }
