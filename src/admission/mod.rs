@@ -292,8 +292,13 @@ pub(crate) fn check_size(payload_kind: &str, size: usize, limit: usize) -> Resul
         return Ok(());
     }
     let mut reason = format!("{payload_kind} of {size} bytes exceeds the limit of {limit} bytes");
-    // A key is not encoded, and halving a larger payload would not be enough.
-    if payload_kind != "key" && size / 2 <= limit {
+    if payload_kind == "key" {
+        return Err(Error::TooLarge(reason));
+    }
+
+    reason += ", which `command_bytes_max` sets";
+    // Halving a larger payload would not be enough.
+    if size / 2 <= limit {
         reason += ". A `&[u8]` or `Vec<u8>` can take twice its size, so use `bytes::Bytes` instead";
     }
     Err(Error::TooLarge(reason))

@@ -324,6 +324,7 @@ async fn error_for_a_large_command_suggests_bytes() {
     let command = Command::Padding("x".repeat(cluster.config.command_bytes_max));
     let error = cluster.node(1).handle().write(command).await.unwrap_err();
     assert!(matches!(&error, Error::TooLarge(text) if text.contains("`bytes::Bytes`")), "{error}");
+    assert!(error.to_string().contains("`command_bytes_max`"), "{error}");
 }
 
 #[tokio::test]
