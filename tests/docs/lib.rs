@@ -43,6 +43,8 @@ mod pages {
     #[doc = include_str!("../../docs/recovery.md")]
     mod recovery {}
 
+    #[doc = include_str!("../../docs/reference.md")]
+    mod reference {}
     #[doc = include_str!("../../docs/retries.md")]
     mod retries {}
 

@@ -287,7 +287,7 @@ fn refusal(recorded: &StateRecord, field: &str, build_id: String) -> StartError 
          If you changed a rule, return to the previous build, raise `RELEASE` above {}, and guard \
          the change with `at.release()`.\n\
          For a rollback and other cases, which may need {ACCEPT_ENV}={build_id}, see \
-         docs/upgrades.md#if-a-build-is-refused",
+         docs/reference.md#if-a-build-is-refused",
         recorded.position.index,
         in_field(field),
         recorded.app_version

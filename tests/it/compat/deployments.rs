@@ -418,7 +418,7 @@ async fn new_history_is_accepted_by_continuing_from_one_member() {
             cluster.stop(id, Stop::Graceful).await;
         }
         let error = cluster.start(1, build::<edited::Shop>).await.unwrap_err();
-        assert!(error.to_string().ends_with("docs/upgrades.md#if-a-build-is-refused"), "{error}");
+        assert!(error.to_string().ends_with("docs/reference.md#if-a-build-is-refused"), "{error}");
         let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
 
         let mut builder = cluster.hosts.builder::<edited::Shop>(1).accept_replay(build_id);
