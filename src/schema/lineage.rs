@@ -16,7 +16,7 @@
 //! # Limits
 //!
 //! - A schema that the cluster has never run counts as an upgrade. A restore starts a new history.
-//! - A field that was once removed stays unprotected, even if it returns.
+//! - Types with the same name count as one, because a field's path has no module.
 //! - A lagging member that a rolling upgrade has yet to reach may catch up from a state that lacks
 //!   a removed field. It has the field's default until its own upgrade.
 //! - Older sixbells builds save no lineage. Their states are checked only by a node that has itself
@@ -96,20 +96,27 @@ impl SchemaHistory {
         };
 
         let is_earlier = self.is_rolled_back || retired.precedes(reader, app_version);
+        let mut known = self.retired.clone();
+        known.merge(retired.clone());
         if is_earlier {
-            let removed = &retired.removed_fields | &self.retired.removed_fields;
+            let mut removed = known.removed_fields.clone();
+            removed.retain(|path| !known.state_returns.is_back(path));
+            removed.extend(reader.may_lose.iter().cloned());
             let lacked = writer.state.fields_missing_from(&reader.state);
             losses.dropped.extend(lacked, Some(&defaults), &removed);
         }
 
-        // A member that a rolling upgrade has yet to reach must be able to catch up.
-        let awaits_upgrade = is_earlier && !self.is_rolled_back && reason != LoadReason::FirstState;
-        if !awaits_upgrade {
-            let unsaved = writer.state.missing_fields(&reader.state).into_iter();
-            losses.removed_by_writer = unsaved.map(|field| field.path).find(|path| {
-                retired.removed_fields.contains(path) && !reader.may_lose.contains(path)
-            });
-        }
+        // A member that a rolling upgrade has yet to reach must be able to catch up, unless that
+        // upgrade's removal is being rolled back.
+        let awaits_removal = |path: &str| {
+            is_earlier && reason != LoadReason::FirstState && !known.state_returns.is_back(path)
+        };
+        let unsaved = writer.state.missing_fields(&reader.state).into_iter();
+        losses.removed_by_writer = unsaved.map(|field| field.path).find(|path| {
+            retired.removed_fields.contains(path)
+                && !reader.may_lose.contains(path)
+                && !awaits_removal(path)
+        });
         losses
     }
 }

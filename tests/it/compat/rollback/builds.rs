@@ -86,6 +86,13 @@ build!(with_method { #[serde(default)] extra: BTreeSet<u32> } {
     pub fn add(&mut self, id: u32) { self.extra.insert(id); }
 } |shop| facts("extra", &shop.extra));
 
+// Another change, without and with the method of `with_method`.
+build!(with_query {} { pub fn one(&self) -> u32 { 1 } } |_| Vec::new());
+build!(with_query_and_method { #[serde(default)] extra: BTreeSet<u32> } {
+    pub fn one(&self) -> u32 { 1 }
+    pub fn add(&mut self, id: u32) { self.extra.insert(id); }
+} |shop| facts("extra", &shop.extra));
+
 // Eventual mode needs `since` for a new command.
 build!(with_method_since { #[serde(default)] extra: BTreeSet<u32> } {
     const RELEASE: u32 = 1;
@@ -173,6 +180,14 @@ narrow_and_wide!(narrow_map, wide_map, BTreeMap);
 
 // Upgrading this to `base` removes a field.
 build!(own_pay counting { #[serde(default)] payments: u32 } {
+    pub fn pay(&mut self, id: u32) {
+        self.paid.insert(id);
+        self.payments += 1;
+    }
+} |shop| facts("count", [shop.payments]));
+
+build!(own_pay counting_with_query { #[serde(default)] payments: u32 } {
+    pub fn one(&self) -> u32 { 1 }
     pub fn pay(&mut self, id: u32) {
         self.paid.insert(id);
         self.payments += 1;

@@ -182,7 +182,7 @@ pub(super) fn pay_extra(id: u32) -> Vec<Write> {
     one(json!({"Pay": {"id": id, "extra": id}}), format!("extra {id}"))
 }
 
-fn add(id: u32) -> Vec<Write> {
+pub(super) fn add(id: u32) -> Vec<Write> {
     one(json!({"Add": {"id": id}}), format!("extra {id}"))
 }
 
