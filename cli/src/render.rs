@@ -1,5 +1,6 @@
 //! Renders member tables and progress for the terminal.
 
+use std::cmp::Reverse;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
@@ -51,8 +52,14 @@ pub(crate) fn status(why: &Why) -> String {
     }));
     let mut out = table(HEAD, rows);
     out += &trust::describe(why);
-    if let Some(reach) = why.reports.iter().filter_map(|report| report.log_reach).min() {
-        let _ = write!(out, "\nAt the last hour's rate, the log holds {reach}.");
+    if let Some(reach) = why
+        .reports
+        .iter()
+        .filter_map(|report| report.log_reach)
+        .max_by_key(|reach| (reach.observed_seconds / 60, Reverse(reach.seconds)))
+    {
+        let minutes = reach.observed_seconds.div_ceil(60);
+        let _ = write!(out, "\nAt the rate of the last {minutes} min, the log holds {reach}.");
     }
     let _ = write!(out, "\n{}.", why.who_leads());
     if let Some(sentence) = active_version(why) {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::text::format_duration;
 
-/// How much time the log's limits would hold, at the last hour's rate of writes.
+/// How much time the log's limits would hold, at the recent rate of writes.
 ///
 /// `Display` gives a phrase such as "53 min, limited by `log_keep_bytes`".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,6 +17,22 @@ pub struct LogReach {
     /// Whether [`log_keep_bytes`](crate::Config::log_keep_bytes) is the limit that binds, and not
     /// [`log_keep_entries`](crate::Config::log_keep_entries).
     pub is_limited_by_bytes: bool,
+    /// Over how long the node has measured the rate: an hour, or less after its start.
+    pub observed_seconds: u64,
+}
+
+impl LogReach {
+    /// How long a node measures before one burst no longer decides.
+    pub(crate) const OBSERVED_SECONDS_MIN: u64 = 10 * 60;
+
+    /// Whether the log holds less than `seconds`. After a short measurement, that must be so even if
+    /// the rest of the hour had no writes.
+    pub(crate) fn is_below(self, seconds: u64) -> bool {
+        if self.observed_seconds >= Self::OBSERVED_SECONDS_MIN {
+            return self.seconds < seconds;
+        }
+        self.seconds.saturating_mul(60 * 60) < seconds * self.observed_seconds
+    }
 }
 
 impl fmt::Display for LogReach {

@@ -154,6 +154,9 @@ pub struct Report {
     /// How far back the member's log would reach, or `None` if it has not grown in the last hour.
     #[serde(default)]
     pub log_reach: Option<LogReach>,
+    /// Whether the member has restarted too recently to know the rate of writes.
+    #[serde(default)]
+    pub(crate) is_log_rate_unknown: bool,
     /// Whether the member would form a cluster if all disks were empty. An older build does not say,
     /// and then has no `log_reach` either.
     #[serde(default)]
@@ -327,6 +330,7 @@ impl Report {
             occupants: BTreeMap::new(),
             tls: None,
             log_reach: None,
+            is_log_rate_unknown: false,
             may_bootstrap: None,
         }
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A node's active TLS settings.
 ///
 /// Secrets and certificate authorities (CAs) appear as *fingerprints* of eight hexadecimal digits,
-/// which reveal no secret. A CA's fingerprint is the start of its certificate's SHA-256 hash.
+/// which reveal no secret. A CA's fingerprint is a hash of its public key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 // Eventual mode encodes this by position, so a new field belongs in `EventualStatus` instead.

@@ -68,6 +68,7 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
         findings.push(unmet(format!("{problem} {}.", format_nodes(&nodes)), Vec::new(), next));
     }
     findings.extend(default_name(why.cluster_name()));
+    findings.extend(unknown_log_rate(&why.reports));
     findings.extend(short_log(&why.reports));
     findings.extend(unknown_items(why));
     findings
@@ -79,9 +80,7 @@ fn unmet(summary: String, evidence: Vec<String>, next: &str) -> Finding {
 
 fn voter_count(voters: &BTreeMap<NodeId, Member>) -> Option<Finding> {
     let summary = match voters.len() {
-        count @ ..3 => {
-            format!("The cluster survives no failure, because it has {count} of 3 voters.")
-        }
+        ..3 => "The cluster survives no failure, because it has fewer than 3 voters.".to_owned(),
         count if count % 2 == 0 => {
             format!("The {count} voters survive no more failures than {} would.", count - 1)
         }
@@ -130,7 +129,7 @@ fn default_name(cluster: &str) -> Option<Finding> {
 
 fn short_log(reports: &[Report]) -> Option<Finding> {
     let evidence = Vec::from_iter(reports.iter().filter_map(|report| {
-        let reach = report.log_reach.filter(|reach| reach.seconds < LOG_REACH_SECS_MIN)?;
+        let reach = report.log_reach.filter(|reach| reach.is_below(LOG_REACH_SECS_MIN))?;
         Some(format!("the log of node {} would hold {reach}", report.status.id))
     }));
     (!evidence.is_empty()).then(|| {
@@ -141,6 +140,17 @@ fn short_log(reports: &[Report]) -> Option<Finding> {
             evidence,
             "Raise the named setting in `Config`, so that the log covers the backup interval plus \
              the time to notice a mistake; see docs/recovery.md#keep-enough-log.",
+        )
+    })
+}
+
+fn unknown_log_rate(reports: &[Report]) -> Option<Finding> {
+    (!reports.is_empty() && reports.iter().all(|report| report.is_log_rate_unknown)).then(|| {
+        unmet(
+            "It is unknown how much time the log holds, because every member has just restarted."
+                .into(),
+            Vec::new(),
+            "Check again in ten minutes.",
         )
     })
 }
@@ -194,7 +204,11 @@ mod tests {
             tls: Some(with_certificates()),
             may_bootstrap: Some(false),
             catches_panics: Some(true),
-            log_reach: Some(LogReach { seconds: 7_200, is_limited_by_bytes: true }),
+            log_reach: Some(LogReach {
+                seconds: 7_200,
+                is_limited_by_bytes: true,
+                observed_seconds: 3_600,
+            }),
             ..report
         });
         Why { reports: reports.collect(), ..Why::default() }
@@ -222,7 +236,7 @@ mod tests {
 
     #[test]
     fn voters_must_be_odd_and_on_separate_hosts() {
-        assert_unmet("2 of 3 voters", |report| drop(report.status.voters.remove(&3)));
+        assert_unmet("fewer than 3 voters", |report| drop(report.status.voters.remove(&3)));
         assert_unmet("4 voters survive no more", |report| move_voter(report, 4, "d:7001"));
         assert_unmet("nodes 1 and 3 at 10.0.0.1", |it| move_voter(it, 3, "[::ffff:10.0.0.1]:7003"));
         assert_unmet("node 3 at the loopback", |report| move_voter(report, 3, "localhost:7001"));
@@ -243,8 +257,21 @@ mod tests {
         assert_unmet("default name", |report| report.status.cluster = "sixbells".into());
         assert_unmet("default name", |report| report.status.cluster = "sixbells-1-of-4".into());
         assert_unmet("119 min, limited by `log_keep_bytes`", |report| {
-            report.log_reach = Some(LogReach { seconds: 7_199, is_limited_by_bytes: true });
+            report.log_reach = Some(LogReach {
+                seconds: 7_199,
+                is_limited_by_bytes: true,
+                observed_seconds: 3_600,
+            });
         });
+    }
+
+    #[test]
+    fn log_is_unknown_once_every_member_has_restarted() {
+        assert_unmet("has just restarted", |report| report.is_log_rate_unknown = true);
+
+        let mut why = ready();
+        why.reports[0].is_log_rate_unknown = true;
+        assert_eq!(check(&why), []);
     }
 
     #[test]

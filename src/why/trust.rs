@@ -39,12 +39,12 @@ pub(super) fn diagnose<'a>(
     Some(finding(
         Cause::Certificates,
         format!(
-            "The trusted secrets, CAs or deny lists differ between {}. A revoked credential may \
+            "The members trust different secrets, CAs or deny lists: {}. A revoked credential may \
              still work.",
             names.join(" versus ")
         ),
         evidence,
-        "Complete the last step of the rotation on every member, and give all of them the same \
+        "Bring every member to the same step of the rotation, and give all of them the same \
          `Tls::refuse` calls. `sixbells status` shows what each one presents and trusts.",
     ))
 }

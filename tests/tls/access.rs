@@ -14,7 +14,7 @@ use crate::support::{
     Command, Ledger, TcpCluster, eventually, free_ports, real_time, with_retries,
 };
 
-fn pem(label: &str, der: &[u8]) -> String {
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut base64 = String::new();
     for chunk in der.chunks(3) {
@@ -110,7 +110,10 @@ async fn heal_third_replica(credentials: [Tls; 4]) -> Result<(), StartError> {
     nodes[0].handle().write(Command::Add(1, 7)).await.unwrap();
 
     nodes[2].shutdown().await;
-    let _healed = start(2, "empty").await?;
+    let healed = start(2, "empty").await?;
+    let unmet = healed.why().await.with_production_checks().findings;
+    let may_bootstrap = unmet.iter().find(|it| it.summary.contains("bootstrap is allowed"));
+    assert!(may_bootstrap.unwrap().summary.contains("103"), "{unmet:?}");
 
     let client =
         Client::<Ledger>::connect_tls(&addrs, real_time::client_config(), credentials[3].clone());

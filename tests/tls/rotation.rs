@@ -9,7 +9,7 @@ use sixbells::{
 use tempfile::TempDir;
 
 use crate::{
-    access::certificate,
+    access::{certificate, pem},
     support::{Command, Ledger, TcpCluster, free_ports, wait_for_why, with_retries},
 };
 
@@ -72,6 +72,25 @@ async fn eventual_members_report_their_cas_and_deny_lists() {
     assert!(unmet.contains("`only_granted` is off on node 1."), "{unmet}");
 }
 
+/// Such a CA still accepts every certificate that it has signed before.
+#[tokio::test]
+async fn ca_that_is_renewed_with_its_key_keeps_its_fingerprint() {
+    let dir = TempDir::new().unwrap();
+    let tls = certificate(dir.path(), "node-1.sixbells");
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut authorities = fs::read_to_string(dir.path().join("ca")).unwrap();
+    for year in [2100, 2200] {
+        let mut params = rcgen::CertificateParams::new(["ca.example".into()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        authorities += &pem("CERTIFICATE", params.self_signed(&key).unwrap().der());
+    }
+    fs::write(dir.path().join("ca"), authorities).unwrap();
+
+    let mut cluster = TcpCluster::<Ledger>::new(1);
+    cluster.start_all(&|builder| builder.tls(tls.clone())).await;
+    assert_eq!(trusted_counts(&cluster.node(1).why().await), [2]);
+}
+
 #[tokio::test]
 async fn refusing_the_id_of_a_healed_replica_names_its_certificate() {
     let warnings = async |refused: &[&str]| {
@@ -129,13 +148,18 @@ async fn secret_appended_to_an_unterminated_line_is_rejected() {
     let diagnose = async || cluster.node(1).why().await;
     let _connected = connect(old.clone()).await;
 
-    fs::write(&file, format!("{}{}", old.to_text().trim(), new.to_text())).unwrap();
-    wait_for_why(diagnose, |why| why.to_string().contains("without a final newline")).await;
-    connect(old).await;
+    for (first, second) in [(&old, &new), (&new, &old)] {
+        fs::write(&file, format!("{}{}", first.to_text().trim(), second.to_text())).unwrap();
+        wait_for_why(diagnose, |why| why.to_string().contains("without a final newline")).await;
+        connect(old.clone()).await;
+        write_secrets(&file, &[&old]);
+        wait_for_why(diagnose, |why| why.findings.is_empty()).await;
+    }
 
     // A long secret that replaces the old one outright is no mistake.
     let long = format!("{}{}", new.to_text().trim(), Secret::generate().to_text());
+    let before = diagnose().await.reports[0].tls.clone().unwrap().trusts;
     fs::write(&file, &long).unwrap();
-    wait_for_why(diagnose, |why| why.findings.is_empty()).await;
+    wait_for_why(diagnose, |why| settings(why).iter().any(|tls| tls.trusts != before)).await;
     connect(long.parse().unwrap()).await;
 }

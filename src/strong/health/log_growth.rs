@@ -7,9 +7,6 @@ use crate::{config::Config, status::log_reach::LogReach};
 const WINDOW: Duration = Duration::from_hours(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A restarted node extrapolates from at least this long, so that one burst does not decide.
-const OBSERVATION_MIN: Duration = Duration::from_mins(10);
-
 /// The entries and bytes that a node had applied at some uptime.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
@@ -22,8 +19,8 @@ pub(super) struct Sample {
 pub(super) struct LogGrowth {
     /// The samples of the last hour, oldest first.
     samples: VecDeque<Sample>,
-    /// Whether the node had a snapshot before the first sample. If not, the cluster is young, or has
-    /// been nearly idle, so the time before that sample counts as idle.
+    /// Whether the writes before the first sample were enough to matter. If not, the cluster is young,
+    /// or has been nearly idle.
     has_history: bool,
 }
 
@@ -32,21 +29,36 @@ impl LogGrowth {
         self.samples.back().is_none_or(|last| sample.uptime >= last.uptime + SAMPLE_INTERVAL)
     }
 
-    pub(super) fn record(&mut self, sample: Sample, has_snapshot: bool) {
-        self.has_history |= has_snapshot && self.samples.is_empty();
+    pub(super) fn record(&mut self, sample: Sample, has_snapshot: bool, config: &Config) {
+        if self.samples.is_empty() {
+            self.has_history = has_snapshot
+                || sample.entries > config.log_keep_entries / 2
+                || sample.bytes > config.log_keep_bytes / 2;
+        }
         self.samples.push_back(sample);
         self.samples.retain(|old| sample.uptime <= old.uptime + WINDOW);
+    }
+
+    fn observed(&self, now: Sample) -> Duration {
+        self.samples
+            .front()
+            .map(|first| now.uptime.saturating_sub(first.uptime))
+            .unwrap_or_default()
+    }
+
+    /// Whether a restart has hidden a rate of writes that may have been too high.
+    pub(super) fn is_rate_unknown(&self, now: Sample) -> bool {
+        self.has_history && self.observed(now).as_secs() < LogReach::OBSERVED_SECONDS_MIN
     }
 
     /// Returns `None` if the log has not grown.
     pub(super) fn reach(&self, now: Sample, config: &Config) -> Option<LogReach> {
         let first = self.samples.front()?;
-        let observed = now.uptime.saturating_sub(first.uptime);
-        let observed = observed.max(if self.has_history { OBSERVATION_MIN } else { WINDOW });
+        let observed_seconds = self.observed(now).as_secs().max(1);
 
         let limited_by = |limit: u64, growth: u64, is_limited_by_bytes| {
-            let seconds = limit.saturating_mul(observed.as_secs()).checked_div(growth)?;
-            Some(LogReach { seconds, is_limited_by_bytes })
+            let seconds = limit.saturating_mul(observed_seconds).checked_div(growth)?;
+            Some(LogReach { seconds, is_limited_by_bytes, observed_seconds })
         };
         let entries = now.entries.saturating_sub(first.entries);
         let bytes = now.bytes.saturating_sub(first.bytes);
@@ -60,35 +72,53 @@ impl LogGrowth {
 mod tests {
     use super::*;
 
-    /// Returns the reach of the default limits after each of `minutes` has added that many entries.
-    fn reach_after(minutes: &[u64], entry_bytes: u64, has_snapshot: bool) -> Option<String> {
+    /// Returns the samples after each of `minutes` has added that many entries, and the last one.
+    fn after(minutes: &[u64], entry_bytes: u64, first_entries: u64) -> (LogGrowth, Sample) {
         let mut growth = LogGrowth::default();
-        let mut now = Sample { uptime: Duration::ZERO, entries: 500, bytes: 0 };
+        let mut now = Sample { uptime: Duration::ZERO, entries: first_entries, bytes: 0 };
         for entries in minutes {
-            growth.record(now, has_snapshot);
+            growth.record(now, false, &Config::default());
             now.uptime += SAMPLE_INTERVAL;
             now.entries += entries;
             now.bytes += entries * entry_bytes;
         }
-        Some(growth.reach(now, &Config::default())?.to_string())
+        (growth, now)
+    }
+
+    fn reach_after(minutes: &[u64], entry_bytes: u64) -> Option<LogReach> {
+        let (growth, now) = after(minutes, entry_bytes, 0);
+        growth.reach(now, &Config::default())
     }
 
     #[test]
     fn names_the_limit_that_binds() {
-        let reach = |entry_bytes| reach_after(&[100; 90], entry_bytes, false).unwrap();
+        let reach = |entry_bytes| reach_after(&[100; 90], entry_bytes).unwrap().to_string();
         assert_eq!(reach(100), "100 min, limited by `log_keep_entries`");
         assert_eq!(reach(1 << 20), "2 min, limited by `log_keep_bytes`");
     }
 
     #[test]
     fn forgets_the_writes_before_the_last_hour() {
-        assert_eq!(reach_after(&[&[1_000; 5][..], &[0; 62]].concat(), 100, true), None);
+        assert_eq!(reach_after(&[&[1_000; 5][..], &[0; 62]].concat(), 100), None);
     }
 
     #[test]
-    fn only_a_restarted_node_extrapolates() {
-        let reach = |has_snapshot| reach_after(&[100; 10], 100, has_snapshot).unwrap();
-        assert_eq!(reach(false), "10 h, limited by `log_keep_entries`");
-        assert_eq!(reach(true), "100 min, limited by `log_keep_entries`");
+    fn short_burst_shows_its_rate_but_does_not_decide() {
+        let reach = |minutes: &[u64]| reach_after(minutes, 100).unwrap();
+        assert_eq!(reach(&[100; 2]).seconds, 6_000);
+        assert!(!reach(&[100; 2]).is_below(7_200));
+        assert!(reach(&[100; 10]).is_below(7_200));
+        assert!(reach(&[6_000]).is_below(7_200), "too many even for a whole hour");
+    }
+
+    #[test]
+    fn rate_is_unknown_after_the_restart_of_a_busy_cluster() {
+        let is_unknown = |minutes: &[u64], first_entries| {
+            let (growth, now) = after(minutes, 100, first_entries);
+            growth.is_rate_unknown(now)
+        };
+        assert!(is_unknown(&[0; 9], 6_000));
+        assert!(!is_unknown(&[0; 10], 6_000));
+        assert!(!is_unknown(&[0], 50), "a young cluster");
     }
 }

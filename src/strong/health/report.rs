@@ -97,6 +97,11 @@ impl<R: Runtime> HealthMonitor<R> {
 
         let status = self.status();
         let apply_lag = self.ctx.apply_lag();
+        let log_sample = self.log_sample();
+        let log_reach = self.log_growth.lock().reach(log_sample, &self.ctx.config);
+        // A healed replica is a founder again once its disk is empty.
+        let is_founder =
+            self.ctx.replica.is_some() || self.ctx.cluster_meta.peers.contains_key(&status.id);
         let report = Report {
             cluster_id: self.ctx.cluster_meta.cluster_id(),
             incarnation: self.ctx.cluster_meta.incarnation(),
@@ -136,10 +141,9 @@ impl<R: Runtime> HealthMonitor<R> {
             catches_panics: Some(self.ctx.catches_panics),
             occupants: self.ctx.occupants(),
             tls: self.ctx.transport.tls_status(),
-            log_reach: self.log_growth.lock().reach(self.log_sample(), &self.ctx.config),
-            may_bootstrap: Some(
-                self.ctx.may_bootstrap && self.ctx.cluster_meta.peers.contains_key(&status.id),
-            ),
+            log_reach,
+            is_log_rate_unknown: self.log_growth.lock().is_rate_unknown(log_sample),
+            may_bootstrap: Some(self.ctx.may_bootstrap && is_founder),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())
@@ -151,7 +155,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let sample = self.log_sample();
         let is_due = self.log_growth.lock().is_due(sample);
         if is_due && self.ready().is_ok() {
-            self.log_growth.lock().record(sample, has_snapshot);
+            self.log_growth.lock().record(sample, has_snapshot, &self.ctx.config);
         }
     }
 

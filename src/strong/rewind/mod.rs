@@ -179,7 +179,7 @@ impl DataCopy {
             None if index < self.log.state().first_index() => Err(refusal(format!(
                 "the log has no command at position {position}, because this member has purged \
                  that part of its log. Try a copy of another member's directory. {}",
-                self.describe_reach()?
+                self.describe_reach().unwrap_or_default()
             ))),
             None => Err(refusal(format!(
                 "the log has no command at position {position}. Use a position that `sixbells log` \

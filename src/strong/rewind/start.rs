@@ -86,7 +86,7 @@ impl DataCopy {
                 "ends at index {}, but the log starts at index {first_index}. Use a later backup, \
                  or a member with a longer log. A backup from before a restore cannot be a base. {}",
                 last.index,
-                self.describe_reach()?
+                self.describe_reach().unwrap_or_default()
             )
         } else if self
             .lists_other_disk(&mut opened)

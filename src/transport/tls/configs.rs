@@ -59,7 +59,7 @@ pub(super) struct Fingerprints {
     pub(super) trusted: BTreeSet<String>,
 }
 
-/// Returns the fingerprint of a CA's certificate or public key.
+/// Returns the fingerprint of a CA's public key.
 pub(super) fn fingerprint(public: &[u8]) -> String {
     encode_hex(&digest(&SHA256, public).as_ref()[..4])
 }

@@ -147,16 +147,20 @@ impl Secret {
         reloaded: &[u8],
     ) -> Result<(), String> {
         let [active, reloaded] = [active, reloaded].map(String::from_utf8_lossy);
-        let is_joined = |line: &str| {
-            let mut rests = significant_lines(&active).filter_map(|known| line.strip_prefix(known));
-            significant_lines(&active).all(|known| known != line)
-                && rests.any(|rest| rest.starts_with(char::is_alphanumeric))
+        let known = Vec::from_iter(significant_lines(&active));
+        let extends = |line: &str, known: &str| {
+            line.strip_prefix(known).is_some_and(|rest| rest.starts_with(char::is_alphanumeric))
+                || line
+                    .strip_suffix(known)
+                    .is_some_and(|rest| rest.ends_with(char::is_alphanumeric))
         };
+        let is_joined =
+            |line: &str| !known.contains(&line) && known.iter().any(|known| extends(line, known));
         if !significant_lines(&reloaded).any(is_joined) {
             return Ok(());
         }
         Err(format!(
-            "{self} has a line that starts with a trusted secret and continues with more digits. \
+            "{self} has a line in which a trusted secret is joined to more digits. \
              Appending to a file without a final newline does that. Put each secret on its own line \
              before you restart this process, because a start would accept the joined line"
         ))
