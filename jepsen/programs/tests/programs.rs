@@ -462,6 +462,26 @@ fn service_that_stops_accepting_updates_has_no_verdict() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
+fn no_fault_begins_while_a_node_is_starting() {
+    let folder = tempfile::tempdir().unwrap();
+    let cases = r#"
+*ready*) if [ "$(tail -n 1 starts)" = "up $(cat pid)" ] && kill -0 "$(cat pid)"; then
+     echo '{"type":"ok"}'; else echo '{"type":"fail","error":"starting"}'; fi ;;
+*'"read"'*) echo '{"type":"ok","value":[]}' ;;
+*) echo '{"type":"ok"}' ;;"#;
+    let file = write_scripted_service(folder.path(), cases);
+    let start = "['sh', '-c', 'echo $$ > pid; echo start >> starts; sleep 1; echo up $$ >> starts; \
+                 exec sleep 900']";
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("['sleep', '900']", start))
+        .unwrap();
+
+    run_service(folder.path(), &file, "--nemesis kill --nemesis-interval 0.2 --time-limit 4");
+    let starts = fs::read_to_string(folder.path().join("starts")).unwrap();
+    assert!(starts.matches("start").count() > 1 && !starts.contains("start\nstart"), "{starts}");
+}
+
+#[test]
 fn delay_without_traffic_between_nodes_does_not_pass() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_service_file(folder.path(), "register", &REGISTER);

@@ -230,7 +230,8 @@ impl<'a> ServiceTest<'a> {
         }
 
         let ownerless = self.proxies.ownerless_connections();
-        if ownerless > OWNERLESS_CONNECTIONS_MAX {
+        // On a busy machine, any service cancels many requests, but also keeps connections open.
+        if ownerless > OWNERLESS_CONNECTIONS_MAX && self.proxies.blocked_bytes() == 0 {
             report.gaps.push(format!(
                 "{ownerless} connections between nodes were closed before their sender could be \
                  identified, so the partitions cut more links than intended: keep a connection \
@@ -340,16 +341,26 @@ impl<'a> ServiceTest<'a> {
         let mut nemesis = Nemesis::new(rng(seed, 3), options.nemesis.clone(), interval);
         let started = Instant::now();
         let end = secs_to_nanos(options.time_limit);
+        // By how much slow restarts have delayed the schedule.
+        let mut delay = 0;
 
         loop {
             let now = nanoseconds(started.elapsed());
             let step = if now < end {
-                nemesis.poll(now, self.nodes.len())
+                nemesis.poll(now - delay, self.nodes.len())
             } else {
                 nemesis.stop().map(NemesisStep::Heal)
             };
             if let Some(step) = step {
+                let is_restart = matches!(step, NemesisStep::Heal(Fault::Kill));
                 self.apply_nemesis_step(step, recorder)?;
+
+                // A fault tests nothing while the nodes are still starting.
+                if is_restart {
+                    let remaining = Duration::from_nanos(end).saturating_sub(started.elapsed());
+                    self.find_unready_node(remaining, interrupted)?;
+                    delay += (nanoseconds(started.elapsed()) - now).saturating_sub(interval);
+                }
             } else if now >= end {
                 return Ok(());
             }
@@ -439,6 +450,23 @@ impl<'a> ServiceTest<'a> {
     }
 
     fn wait_until_ready(&mut self, interrupted: &AtomicBool) -> anyhow::Result<()> {
+        let Some((index, reason)) = self.find_unready_node(READY_TIMEOUT, interrupted)? else {
+            return Ok(());
+        };
+        anyhow::bail!(
+            "n{} is not ready after {} s: {reason}{}",
+            index + 1,
+            READY_TIMEOUT.as_secs(),
+            self.nodes[index].log_tail()
+        )
+    }
+
+    /// Waits until every node is ready, or returns a node that is not after `timeout`, and why.
+    fn find_unready_node(
+        &mut self,
+        timeout: Duration,
+        interrupted: &AtomicBool,
+    ) -> anyhow::Result<Option<(usize, String)>> {
         let started = Instant::now();
         for index in 0..self.nodes.len() {
             let mut client = ServiceClient::new(self.file, self.placeholders[index].clone());
@@ -446,17 +474,13 @@ impl<'a> ServiceTest<'a> {
                 // Check every node, because this one may be waiting for a peer that has crashed.
                 self.nodes.iter_mut().try_for_each(ServiceProcess::check_alive)?;
                 anyhow::ensure!(!interrupted.load(Ordering::Relaxed), "the test was interrupted");
-                anyhow::ensure!(
-                    started.elapsed() < READY_TIMEOUT,
-                    "n{} is not ready after {} s: {reason}{}",
-                    index + 1,
-                    READY_TIMEOUT.as_secs(),
-                    self.nodes[index].log_tail()
-                );
+                if started.elapsed() >= timeout {
+                    return Ok(Some((index, reason)));
+                }
                 sleep(Duration::from_millis(50));
             }
         }
-        Ok(())
+        Ok(None)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Finds a node's processes and sockets in Linux's `/proc`. Elsewhere, it finds none.
 
 use std::fs;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 /// The inode of a socket that its process has closed.
 pub(super) const CLOSED_INODE: u64 = 0;
@@ -8,16 +10,30 @@ pub(super) const CLOSED_INODE: u64 = 0;
 /// Returns the inode of the socket that connects `local_port` to `remote_port`. A listening socket
 /// has the remote port 0.
 pub(super) fn socket_inode(local_port: u16, remote_port: u16) -> Option<u64> {
-    let mut closed = None;
-    for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
-        let table = fs::read_to_string(path).unwrap_or_default();
-        match find_inode(&table, local_port, remote_port) {
-            Some(CLOSED_INODE) => closed = Some(CLOSED_INODE),
-            Some(inode) => return Some(inode),
-            None => {}
-        }
+    let tables = socket_tables();
+    tables.iter().filter_map(|table| find_inode(table, local_port, remote_port)).max()
+}
+
+/// Returns the kernel's tables of TCP sockets, as read after this call began.
+///
+/// A read takes milliseconds, so concurrent callers share one. Otherwise, a burst of connections
+/// would slow the nodes, which would then time out and open even more.
+fn socket_tables() -> Arc<[String; 2]> {
+    static LAST_READ: Mutex<Option<(Instant, Arc<[String; 2]>)>> = Mutex::new(None);
+
+    let called_at = Instant::now();
+    let mut last_read = LAST_READ.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((started_at, tables)) = &*last_read
+        && *started_at > called_at
+    {
+        return tables.clone();
     }
-    closed
+
+    let started_at = Instant::now();
+    let paths = ["/proc/net/tcp", "/proc/net/tcp6"];
+    let tables = Arc::new(paths.map(|path| fs::read_to_string(path).unwrap_or_default()));
+    *last_read = Some((started_at, tables.clone()));
+    tables
 }
 
 /// Searches a table in the format of `/proc/net/tcp`, and prefers an open socket to a closed one.
