@@ -14,8 +14,9 @@
 //! - The next segment is filled at the pace of the active one, because filling it in one go would
 //!   stall the log for about 100 ms. Preallocation has to catch up only after a restart, and while
 //!   the short first segment is active.
-//! - A rotation does not wait for zeros, unless the file system cannot mark blocks as zero. The
-//!   segment is used as far as it is filled, because a slow disk takes an election timeout to fill it.
+//! - A rotation does not wait for zeros, because a slow disk takes an election timeout to fill a
+//!   segment. It cuts the segment where the zeros end. If too few are written, the file system marks
+//!   the rest as zero, and only a file system that cannot do so makes the rotation wait.
 //! - Segments are removed one at a time, oldest first, so a crash never leaves a gap. Removals are
 //!   spaced out to avoid delaying the log's fsyncs.
 //! - One obsolete segment is kept as a spare and recycled, which saves discarding its blocks and
@@ -402,17 +403,32 @@ impl PendingSegment {
         true
     }
 
+    /// Completes the file without writing more zeros, if that is possible.
+    fn cut_short(&mut self) -> io::Result<()> {
+        // A short segment is better than an unfilled one, in which every fsync commits metadata.
+        if self.written_bytes >= SMALL_SEGMENT_BYTES {
+            self.file.set_length(self.written_bytes)?;
+            self.bytes = self.written_bytes;
+        } else {
+            self.try_skip_filling();
+        }
+        Ok(())
+    }
+
     fn is_filled(&self) -> bool {
         self.written_bytes == self.bytes
     }
 
     /// Writes zeros until `parts` out of [`PREALLOC_PARTS`] are filled. Once `is_urgent` is set, tries
-    /// once to skip the rest of the file.
+    /// once to [cut that short](Self::cut_short).
     fn fill_to(&mut self, parts: u64, is_urgent: &AtomicBool) -> io::Result<()> {
         let target = (self.bytes * parts / PREALLOC_PARTS).next_multiple_of(BLOCK_BYTES as u64);
         while self.written_bytes < target {
-            if is_urgent.swap(false, Relaxed) && self.try_skip_filling() {
-                break;
+            if is_urgent.swap(false, Relaxed) {
+                self.cut_short()?;
+                if self.is_filled() {
+                    break;
+                }
             }
 
             let remaining =

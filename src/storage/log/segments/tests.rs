@@ -101,9 +101,10 @@ fn preallocation_is_incremental() {
         }
         assert_eq!(zeros(), expected, "after {parts} parts");
     }
-    // The rest is zeroed immediately once the log waits for the segment.
-    let path = allocator.wait_for_segment().unwrap().path;
-    assert!(fs::read(path).unwrap().iter().all(|byte| *byte == 0));
+    // Once the log waits for the segment, it ends with its zeros.
+    let segment = allocator.wait_for_segment().unwrap();
+    assert_eq!((segment.bytes, segment.unfilled_from), (BYTES as u64 * 50 / PREALLOC_PARTS, None));
+    assert!(fs::read(segment.path).unwrap() == vec![0; usize::try_from(segment.bytes).unwrap()]);
 }
 
 /// Removing 24 segments back to back after a snapshot takes about 100 ms, and raises write latency
