@@ -600,7 +600,7 @@ fn detects_command_that_new_version_cannot_decode() {
     });
     let test = test.upgrade_from::<shop::Old>().nodes([3]).nemesis([Kind::Upgrade]);
     let message = panic_message(|| test.lasting(Duration::from_secs(3)).simulate(0..3));
-    assert!(message.contains("missing field `discount`"), "{message}");
+    assert!(message.contains("`Command::Pay.discount` has no default"), "{message}");
 }
 
 /// The new version decodes `Gift` as `Pay`. The generator only produces new commands, so it takes
