@@ -77,6 +77,8 @@ struct HostState<S: StateMachine> {
     expected_exit: Option<u64>,
     /// The incarnation that may stop itself with a disk error.
     expected_disk_error: Option<u64>,
+    /// The disk's count of failed reads when the current process started.
+    earlier_failed_reads: u64,
     /// A file that was corrupted on purpose. The node must refuse to start.
     corrupt_file: Option<String>,
     kind: HostKind,
@@ -91,7 +93,10 @@ struct HostState<S: StateMachine> {
 impl<S: StateMachine> HostState<S> {
     /// Returns why the current process may stop itself in this way, if it may.
     fn exemption_for(&self, exit: &NodeExit) -> Option<Exemption> {
-        if self.expected_disk_error == Some(self.incarnation) && exit.is_disk_error() {
+        // A node cannot tell a failed read from a bad sector, so it may report either as corruption.
+        let has_failed_read = self.disk.failed_reads() > self.earlier_failed_reads;
+        let is_disk_error = exit.is_disk_error() || (has_failed_read && exit.is_corruption());
+        if self.expected_disk_error == Some(self.incarnation) && is_disk_error {
             return Some(Exemption::DiskError);
         }
         (self.expected_exit == Some(self.incarnation)).then_some(Exemption::LostNode)
@@ -342,6 +347,7 @@ impl<S: StateMachine> Cluster<S> {
             was_detached: false,
             expected_exit: None,
             expected_disk_error: None,
+            earlier_failed_reads: 0,
             corrupt_file: None,
             kind,
             // Nodes that join later run the new version.
@@ -492,6 +498,7 @@ impl<S: StateMachine> Cluster<S> {
             }
             server.starting = true;
             server.incarnation += 1;
+            server.earlier_failed_reads = server.disk.failed_reads();
             if lost == Some(node) || (server.expected_exit.is_some() && server.disk.is_failing()) {
                 server.expected_exit = Some(server.incarnation);
             }

@@ -258,6 +258,11 @@ impl NodeExit {
         matches!(self, Self::StartFailed(StartError::Io { .. }))
             || matches!(self.fault_code(), Some(ErrorCode::DiskFull | ErrorCode::Unknown))
     }
+
+    pub(crate) fn is_corruption(&self) -> bool {
+        matches!(self, Self::StartFailed(StartError::Damaged(_)))
+            || self.fault_code() == Some(ErrorCode::Damaged)
+    }
 }
 
 impl fmt::Display for NodeExit {

@@ -66,6 +66,8 @@ struct DiskState {
     read_fails_after: Option<u32>,
     /// The inode number of a file whose reads all fail.
     unreadable_file: Option<u64>,
+    /// The number of reads that have failed.
+    failed_reads: u64,
     /// The injected bug, which suppresses one kind of error.
     bug: Option<InjectedDiskBug>,
     /// Whether an error was suppressed, so that data reported as durable may not be.
@@ -283,6 +285,10 @@ impl SimDisk {
         state.fs.fail_next_sync || state.read_fails_after.is_some() || state.fs.free_bytes.is_some()
     }
 
+    pub(crate) fn failed_reads(&self) -> u64 {
+        self.lock().failed_reads
+    }
+
     /// Returns the same disk, attached to another host.
     pub(crate) fn attached_to(&self, node: Host) -> Self {
         Self { node, ..self.clone() }
@@ -371,6 +377,7 @@ impl DiskState {
             interruption: None,
             read_fails_after: None,
             unreadable_file: None,
+            failed_reads: 0,
             bug: None,
             error_suppressed: false,
             generation: 0,
@@ -389,6 +396,7 @@ impl DiskState {
         self.read_fails_after = self.read_fails_after.and_then(|reads| reads.checked_sub(1));
         if is_due || self.unreadable_file == Some(file) {
             world::reach("a read failed");
+            self.failed_reads += 1;
             return Err(io::Error::from_raw_os_error(READ_ERROR));
         }
         Ok(())
