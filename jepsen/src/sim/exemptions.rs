@@ -38,6 +38,7 @@ exemptions! {
     InjectedPanic "an injected panic stopped a node",
     NewClusterPositions "a new cluster started at zero",
     LowerToken "a restore lowered a token or position",
+    NoRollback "a new cluster was not rolled back",
     RolledBackNotice "a rolled-back disk lost a notice",
     MissingFinalWrites "a new disk may lack final writes",
     UnrelatedCluster "an unrelated cluster lacked a write",

@@ -37,6 +37,7 @@ type WriteSamplesFn<S> = fn(Client<Subject<S>>, u64, &BTreeSet<String>) -> BoxFu
 
 /// An old application version from which a cluster is upgraded to `S`.
 pub struct OldVersion<S: StateMachine> {
+    pub(crate) has_lower_release: bool,
     start: StartFn<S>,
     write: WriteFn<S>,
     write_samples: WriteSamplesFn<S>,
@@ -59,7 +60,12 @@ impl<S: StateMachine> fmt::Debug for OldVersion<S> {
 impl<S: StateMachine> OldVersion<S> {
     /// Creates the version whose state machine is `M`.
     pub fn release<M: StateMachine>() -> Self {
-        Self { start: start::<S, M>, write: write::<S, M>, write_samples: write_samples::<S, M> }
+        Self {
+            has_lower_release: M::RELEASE < S::RELEASE,
+            start: start::<S, M>,
+            write: write::<S, M>,
+            write_samples: write_samples::<S, M>,
+        }
     }
 
     pub(crate) fn start(
