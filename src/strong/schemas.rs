@@ -11,6 +11,7 @@
 //!   regardless of the declared application versions.
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
+//! - A node has stored the leader's schema history before its addition finishes.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +32,7 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     schema::history::Readability,
+    status::strong::Member,
     strong::context::NodeContext,
     transport::{
         Lane, Peer,
@@ -92,6 +94,36 @@ impl<R: Runtime> SchemaChecker<R> {
         let timeout = self.ctx.config.append_timeout;
         let reply = rpc::Schemas.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
         reply.map_err(|error| Error::Unavailable(error.to_string()))?
+    }
+
+    /// Gives a new member the schemas that the cluster has run, without which it would take a
+    /// rollback for a removal. Its own probes could come too late, because the other members may be
+    /// gone by then.
+    pub(crate) async fn share_schemas(
+        &self,
+        node: NodeId,
+        member: &Member,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        if !self.ctx.schemas.has_retired_schemas() {
+            return Ok(());
+        }
+        let history = self.ctx.schemas.encode_history().into();
+        let request = rpc::ShareSchemas { node: self.ctx.identity.node, history };
+        match self.ctx.call_member(node, member, request, deadline).await {
+            Err(error) if error.code() == ErrorCode::OlderBuild => Ok(()),
+            result => result,
+        }
+    }
+
+    pub(crate) async fn handle_share_schemas(
+        &self,
+        sender: NodeId,
+        history: &[u8],
+    ) -> Result<(), Error> {
+        self.ctx.schemas.merge_history(self.ctx.identity.node, sender, history);
+        let persisted = self.ctx.schemas.persist::<R>().await;
+        persisted.map_err(|e| Error::Unavailable(format!("cannot store the schema history: {e}")))
     }
 
     /// Drops the schemas of nodes that are no longer members.

@@ -62,6 +62,7 @@ fn required_access_of_requests_sent_as_status() {
         (MEMBER, StatusRequest::PollHealing),
         (READ, StatusRequest::Signatures),
         (MEMBER, StatusRequest::Schemas),
+        (MEMBER, StatusRequest::ShareSchemas { node: 1, history: Bytes::new() }),
         (MEMBER, StatusRequest::SchemaSummary),
         (READ, StatusRequest::RunningQueries),
         (MEMBER, StatusRequest::StateHash { index: 9 }),

@@ -11,6 +11,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use serde_json::{Value, json};
 use sixbells::{
     Config, Environment, Error, Handle, Mode, Node, StartError, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
     transport::memory::MemoryNetwork,
 };
 
@@ -240,6 +241,18 @@ impl Members {
 
     /// Restarts these members together. Returns whether all of them then serve.
     pub(super) async fn deploy(&mut self, ids: &[u64], build: Build) -> bool {
+        self.restart(ids, build).await;
+        sleep_secs(1).await;
+
+        let mut all_serve = true;
+        for id in ids {
+            all_serve &= self.facts(*id).await.is_some();
+        }
+        all_serve
+    }
+
+    /// Restarts these members together, and returns as soon as each has started or refused.
+    pub(super) async fn restart(&mut self, ids: &[u64], build: Build) {
         for id in ids {
             self.stop(*id).await;
         }
@@ -259,13 +272,6 @@ impl Members {
                 }
             }
         }
-
-        sleep_secs(1).await;
-        let mut all_serve = true;
-        for id in ids {
-            all_serve &= self.facts(*id).await.is_some();
-        }
-        all_serve
     }
 
     /// Restarts one member after another, and halts at the first that does not serve, as a
@@ -321,6 +327,17 @@ impl Members {
         for node in ids.iter().filter_map(|id| self.strong(*id)) {
             within_secs(5, node.snapshot()).await;
         }
+    }
+
+    /// Returns as soon as this member is a voter.
+    pub(super) async fn wait_until_voter(&self, id: u64) {
+        let node = self.strong(id).unwrap();
+        let is_voter = async {
+            while !node.status().voters.contains_key(&node.status().id) {
+                TokioRuntime::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        within_secs(30, is_voter).await.unwrap();
     }
 
     pub(super) async fn make_leader(&self, id: u64) {
