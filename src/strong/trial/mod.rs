@@ -11,15 +11,15 @@
 //! # Invariants
 //!
 //! - The trial only decides what enters the log, so a wrong verdict cannot lose a write.
-//! - A tried entry is logged only directly after the entries that its copy included. Raft appends it
-//!   only at the [predicted](Prediction::previous) log ID. A membership entry could have taken the ID
-//!   of a rejected predecessor, so the leader also waits until Raft has accepted the earlier entries.
+//! - A tried entry is logged only directly after the entries that its copy included; see
+//!   [`placement`].
 //! - A caller learns of a verdict only once the entry commits in the copy's term, so a deposed
 //!   leader's verdict never counts. A command that a slow trial has skipped has no verdict, and its
 //!   caller may be told so at once.
 //! - An entry that has lost its timestamp holds no command that reads the time. Only a trial can
 //!   show that, so such a command is never logged untried.
 
+mod placement;
 mod recent_panics;
 mod run;
 mod state_copy;
@@ -29,10 +29,10 @@ mod timer_pause;
 
 use std::{collections::BTreeSet, mem, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::join;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use self::{
+    placement::{Placement, Placer},
     recent_panics::RecentPanics,
     state_copy::{Fault, StateCopy},
     step::{Attempt, Remedy, Step, next_step},
@@ -56,7 +56,10 @@ use crate::{
         shared::proposal_queue::{InflightBatch, ProposalQueue},
     },
     telemetry::metric,
-    types::{ids::Term, time::Time},
+    types::{
+        ids::{LogId, Term},
+        time::Time,
+    },
     why::warnings::WarningKind,
 };
 
@@ -73,6 +76,19 @@ const SLOW_COPY_ADVICE: &str = "shrink the state, move large collections into ta
 /// How often to look at the log while a new copy waits for it to be applied.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// An entry that has passed its trial, and that the copy now includes.
+pub(super) struct TriedEntry<'a> {
+    pub(super) prediction: Prediction,
+    placement: Placement<'a>,
+}
+
+impl TriedEntry<'_> {
+    /// Returns the log ID that Raft must find directly before this entry, if it has to check that.
+    pub(super) fn required_predecessor(&self) -> Option<LogId> {
+        matches!(self.placement, Placement::Checked).then(|| self.prediction.previous())
+    }
+}
+
 /// Tries the entries of the proposer's task.
 pub(super) struct Trial<'a, R: Runtime> {
     ctx: &'a NodeContext<R>,
@@ -83,6 +99,7 @@ pub(super) struct Trial<'a, R: Runtime> {
     retry_copy_at: Duration,
     timer_pause: Option<TimerPause>,
     recent_panics: RecentPanics,
+    placer: Placer,
 }
 
 impl<'a, R: Runtime> Trial<'a, R> {
@@ -99,6 +116,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
             retry_copy_at: Duration::ZERO,
             timer_pause: None,
             recent_panics: RecentPanics::default(),
+            placer: Placer::default(),
         }
     }
 
@@ -107,8 +125,8 @@ impl<'a, R: Runtime> Trial<'a, R> {
     }
 
     /// Refuses the commands of `entry` that fail, removes `time` if it fires a timer that fails, and
-    /// restricts the entry to the copy's term. Returns the entry's expected log ID if the copy now
-    /// includes the entry.
+    /// restricts the entry to the copy's term. Returns `None` if the entry is to be appended without
+    /// a verdict.
     ///
     /// # Errors
     /// A definite error, in which case the entry must not be appended.
@@ -116,7 +134,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
         &mut self,
         entry: &mut InflightBatch,
         time: &mut Option<Time>,
-    ) -> Result<Option<Prediction>, Error> {
+    ) -> Result<Option<TriedEntry<'a>>, Error> {
         let Some(version) = self.no_op_version(*time) else { return Ok(None) };
         self.discard_outdated_copy().await;
         if self.copy.is_none() {
@@ -139,24 +157,30 @@ impl<'a, R: Runtime> Trial<'a, R> {
             let predecessor = copy.prediction();
 
             let started = self.uptime();
-            let is_pipelined = !entry.is_alone_in_flight();
-            let trial = run::run(self.ctx, self.stuck_trials, copy, entry, *time, version);
-            let (verdict, ()) = join(trial, self.wait_for_raft(is_pipelined)).await;
+            let verdict = run::run(self.ctx, self.stuck_trials, copy, entry, *time, version).await;
             let trial_time = self.uptime() - started;
 
+            let placement = self.placer.place(self.ctx, entry).await;
             let last_log_index = self.ctx.raft.metrics().borrow_watched().last_log_index;
             let is_copy_wrong = predecessor.is_wrong(last_log_index);
             let attempt = Attempt { has_timestamp: time.is_some(), due_check, is_copy_wrong };
+
             let remedy = match next_step(verdict, attempt) {
-                Step::Append(copy) => return Ok(Some(self.on_passed(copy, *time))),
+                Step::Append(copy) => {
+                    let prediction = self.on_passed(copy, *time);
+                    return Ok(Some(TriedEntry { prediction, placement }));
+                }
                 Step::AppendUntried => break,
                 Step::Discard(verdict) => {
+                    drop(placement);
                     drop(R::blocking(move || drop(verdict)).await);
                     self.make_copy(entry).await?;
                     continue;
                 }
                 Step::Repeat(remedy) => remedy,
             };
+            // A membership change must not wait for a new copy.
+            drop(placement);
 
             // A table also panics if its file is unreadable, which is not the application's fault.
             if let Some(reason) = self.ctx.state.checkpointer.fatal_error() {
@@ -211,14 +235,6 @@ impl<'a, R: Runtime> Trial<'a, R> {
         }
         self.refuse_suspended(entry, &stuck, version);
         Ok(())
-    }
-
-    /// Waits until Raft has appended or rejected the entries that are in flight, if there are any.
-    async fn wait_for_raft(&self, is_pipelined: bool) {
-        if is_pipelined {
-            // Raft handles its requests in order. If it has stopped, it appends nothing anyway.
-            drop(self.ctx.raft.with_raft_state(|_| ()).await);
-        }
     }
 
     fn on_passed(&mut self, copy: StateCopy<R>, time: Option<Time>) -> Prediction {

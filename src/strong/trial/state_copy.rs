@@ -61,6 +61,7 @@ pub(super) enum Fault {
 }
 
 /// The log ID with which an entry was tried.
+#[derive(Clone)]
 pub(crate) struct Prediction {
     id: LogId,
     was_mispredicted: Arc<AtomicBool>,
