@@ -14,9 +14,9 @@
 //! - The next segment is filled at the pace of the active one, because filling it in one go would
 //!   stall the log for about 100 ms. Preallocation has to catch up only after a restart, and while
 //!   the short first segment is active.
-//! - A rotation does not wait for zeros, because a slow disk takes an election timeout to fill a
-//!   segment. It cuts the segment where the zeros end. If too few are written, the file system marks
-//!   the rest as zero, and only a file system that cannot do so makes the rotation wait.
+//! - A rotation waits only for the write of zeros in progress, because a slow disk takes an election
+//!   timeout to fill a segment. It cuts the segment where the zeros end. If too few are written, the
+//!   file system marks the rest as zero, and only one that cannot do so makes the rotation wait.
 //! - Segments are removed one at a time, oldest first, so a crash never leaves a gap. Removals are
 //!   spaced out to avoid delaying the log's fsyncs.
 //! - One obsolete segment is kept as a spare and recycled, which saves discarding its blocks and
