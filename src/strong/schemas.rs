@@ -11,7 +11,7 @@
 //!   regardless of the declared application versions.
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
-//! - A node has stored the leader's schema history before its addition finishes.
+//! - A node has stored the leader's schema history before it becomes a member.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +32,6 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     schema::history::Readability,
-    status::strong::Member,
     strong::context::NodeContext,
     transport::{
         Lane, Peer,
@@ -96,21 +95,25 @@ impl<R: Runtime> SchemaChecker<R> {
         reply.map_err(|error| Error::Unavailable(error.to_string()))?
     }
 
-    /// Gives a new member the schemas that the cluster has run, without which it would take a
-    /// rollback for a removal. Its own probes could come too late, because the other members may be
-    /// gone by then.
+    /// Gives a node that is about to join the schemas that the cluster has run, without which it
+    /// would take a rollback for a removal. Its own probes could come too late.
     pub(crate) async fn share_schemas(
         &self,
         node: NodeId,
-        member: &Member,
+        addr: &str,
+        probe: &NodeInfo,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        if !self.ctx.schemas.has_retired_schemas() {
+        if !self.ctx.schemas.has_retired_schemas() && !self.has_other_schema(probe) {
             return Ok(());
         }
+
         let history = self.ctx.schemas.encode_history().into();
         let request = rpc::ShareSchemas { node: self.ctx.identity.node, history };
-        match self.ctx.call_member(node, member, request, deadline).await {
+        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+        let timeout = self.ctx.request_deadline(deadline) - R::Instant::now();
+        let reply = request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
+        match reply.map_err(|error| Error::Unavailable(error.to_string()))? {
             Err(error) if error.code() == ErrorCode::OlderBuild => Ok(()),
             result => result,
         }
@@ -121,9 +124,17 @@ impl<R: Runtime> SchemaChecker<R> {
         sender: NodeId,
         history: &[u8],
     ) -> Result<(), Error> {
-        self.ctx.schemas.merge_history(self.ctx.identity.node, sender, history);
-        let persisted = self.ctx.schemas.persist::<R>().await;
-        persisted.map_err(|e| Error::Unavailable(format!("cannot store the schema history: {e}")))
+        let node = self.ctx.identity.node;
+        self.ctx.schemas.inherit_history(node, sender, history);
+        self.ctx.schemas.persist::<R>().await.map_err(|error| {
+            Error::Unavailable(format!("node {node} cannot store the schema history: {error}"))
+        })
+    }
+
+    /// Whether a probed node reports another command or state schema than this node's.
+    fn has_other_schema(&self, probe: &NodeInfo) -> bool {
+        let local = self.ctx.schemas.fingerprints();
+        probe.schemas.is_some_and(|peer| (peer.command, peer.state) != (local.command, local.state))
     }
 
     /// Drops the schemas of nodes that are no longer members.
@@ -143,11 +154,7 @@ impl<R: Runtime> SchemaChecker<R> {
         addr: &str,
         probe: &NodeInfo,
     ) -> Result<(), Error> {
-        let local = self.ctx.schemas.fingerprints();
-        let differs = probe.schemas.is_some_and(|fingerprints| {
-            (fingerprints.command, fingerprints.state) != (local.command, local.state)
-        });
-        if !differs || self.ctx.encoding() == Encoding::Bincode {
+        if !self.has_other_schema(probe) || self.ctx.encoding() == Encoding::Bincode {
             return Ok(());
         }
         match self.ctx.schemas.incompatibility_with(&self.fetch_schema(node, addr).await?) {

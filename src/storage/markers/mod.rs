@@ -104,12 +104,19 @@ pub(crate) fn read_schema_history(disk: &dyn Disk) -> Result<SchemaHistory, Star
         .unwrap_or_default())
 }
 
-/// Writes the schema history. If the disk is full, keeps the previous file and succeeds.
 pub(crate) fn write_schema_history(
     disk: &dyn Disk,
     history: &SchemaHistory,
+) -> std::io::Result<()> {
+    atomic_file::write(disk, SCHEMA_FILE, &to_bytes(history))
+}
+
+/// Keeps the previous file if the disk is full, so that the node can still start.
+pub(crate) fn write_schema_history_unless_full(
+    disk: &dyn Disk,
+    history: &SchemaHistory,
 ) -> Result<(), StartError> {
-    match atomic_file::write(disk, SCHEMA_FILE, &to_bytes(history)) {
+    match write_schema_history(disk, history) {
         Err(error) if !is_disk_full(&error) => {
             Err(atomic_file::write_error(disk, SCHEMA_FILE, error))
         }

@@ -1,6 +1,6 @@
 //! Tests deployments whose outcome depends on the earlier rollbacks and removals of the cluster.
 
-use sixbells::{Config, Mode};
+use sixbells::Mode;
 
 use super::{
     changes::{add, pay},
@@ -9,7 +9,7 @@ use super::{
 use crate::support::{IDS, sleep_secs};
 
 /// Returns three members that have run each of `builds`.
-async fn after(builds: &[Build]) -> Members {
+pub(super) async fn after(builds: &[Build]) -> Members {
     let mut members = Members::new(Mode::Strong);
     assert!(members.deploy(&IDS, builds[0]).await);
     for build in &builds[1..] {
@@ -41,23 +41,6 @@ async fn field_that_has_returned_is_protected_again() {
 async fn build_that_was_once_rolled_back_is_no_removal() {
     let builds = [build!(base), build!(with_query), build!(base), build!(with_query_and_method)];
     assert_rollback_keeps_the_new_field(after(&builds).await).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn member_that_has_only_just_joined_recognizes_a_rollback() {
-    let mut members = after(&[build!(with_query), build!(with_query_and_method)]).await;
-    members.send(1, add).await.unwrap();
-    members.make_leader(1).await;
-
-    // Frequent comparisons of hashes would make the new member probe its peers at once.
-    members.hosts.config.state_hash_entries = Config::default().state_hash_entries;
-    members.wipe(3).await;
-    members.restart(&[3], build!(with_query_and_method)).await;
-    members.wait_until_voter(3).await;
-    members.snapshot(&[3]).await;
-
-    assert!(!members.deploy(&[3], build!(with_query)).await);
-    assert!(members.has_refusal("`Shop.extra`"), "{:?}", members.refusals);
 }
 
 #[tokio::test(start_paused = true)]

@@ -315,7 +315,7 @@ impl Members {
         Ok(())
     }
 
-    fn strong(&self, id: u64) -> Option<&Node<base::Shop>> {
+    pub(super) fn strong(&self, id: u64) -> Option<&Node<base::Shop>> {
         match &self.running.get(&id)?.node {
             AnyNode::Strong(node) => Some(node),
             AnyNode::Eventual(_) => None,

@@ -8,6 +8,7 @@ mod changes;
 mod histories;
 mod large_states;
 mod members;
+mod new_members;
 mod returned_parameter;
 mod scenario;
 

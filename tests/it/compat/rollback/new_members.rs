@@ -1,0 +1,139 @@
+//! Tests that a member recognizes a rollback although its own directory never ran the old build.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use sixbells::{Config, Mode, transport::Kind};
+
+use super::{
+    builds,
+    changes::{add, pay},
+    histories::after,
+    members::{Build, Members, build},
+};
+use crate::support::{IDS, MODES, addr, intercept, sleep_secs};
+
+const OLD: Build = build!(with_query);
+const NEW: Build = build!(with_query_and_method);
+
+/// Stores a value in the new field, which the members then have only in their snapshots.
+async fn fill_new_field(members: &mut Members) {
+    members.send(1, add).await.unwrap();
+    sleep_secs(3).await;
+    members.snapshot(&IDS).await;
+}
+
+async fn replace(members: &mut Members, id: u64, build: Build) {
+    members.wipe(id).await;
+    assert!(members.deploy(&[id], build).await, "{:?}", members.refusals);
+    sleep_secs(10).await;
+}
+
+async fn assert_refuses_old_build(members: &mut Members, id: u64) {
+    assert!(!members.deploy(&[id], OLD).await, "node {id} serves in {:?} mode", members.mode);
+    assert!(members.has_refusal("`Shop.extra`"), "{:?}", members.refusals);
+}
+
+/// Returns a cluster that has a value in the new field, and whose members were each replaced in
+/// order to upgrade them.
+async fn upgraded_by_replacement(mode: Mode) -> Members {
+    let mut members = Members::new(mode);
+    members.eager_snapshots = &IDS;
+    assert!(members.deploy(&IDS, OLD).await);
+    members.send(1, pay).await.unwrap();
+    sleep_secs(3).await;
+
+    for id in IDS {
+        replace(&mut members, id, NEW).await;
+    }
+    fill_new_field(&mut members).await;
+    members
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_has_only_just_joined_refuses() {
+    let mut members = after(&[OLD, NEW]).await;
+    members.send(1, add).await.unwrap();
+    members.make_leader(1).await;
+
+    // Frequent comparisons of hashes would make the new member probe its peers at once.
+    members.hosts.config.state_hash_entries = Config::default().state_hash_entries;
+    members.wipe(3).await;
+    members.restart(&[3], NEW).await;
+    members.wait_until_voter(3).await;
+    members.snapshot(&[3]).await;
+
+    assert_refuses_old_build(&mut members, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_by_replacement_is_not_undone_in_place() {
+    for mode in MODES {
+        assert_refuses_old_build(&mut upgraded_by_replacement(mode).await, 3).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_by_replacement_is_not_undone_by_replacement() {
+    for mode in MODES {
+        let mut members = upgraded_by_replacement(mode).await;
+        members.wipe(3).await;
+
+        assert!(!members.deploy(&[3], OLD).await, "the old build serves in {mode:?} mode");
+        replace(&mut members, 3, NEW).await;
+        assert!(members.facts(3).await.unwrap().is_superset(&members.acknowledged));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_member_knows_the_builds_that_were_once_rolled_back() {
+    let mut members = after(&[build!(base), OLD, build!(base), NEW]).await;
+    replace(&mut members, 3, NEW).await;
+    fill_new_field(&mut members).await;
+
+    assert_refuses_old_build(&mut members, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_cannot_store_the_history_is_not_added() {
+    let mut members = after(&[OLD, NEW]).await;
+    let faults = members.hosts.use_faulty_disks();
+    let _joiner = members.hosts.start::<builds::with_query_and_method::Shop>(9).await;
+    let node = members.strong(1).unwrap();
+
+    faults.set_full(true);
+    let error = node.add_reader(9, addr(9)).await.unwrap_err();
+    assert!(error.is_definite(), "{error}");
+    assert!(error.to_string().contains("node 9 cannot store the schema history"), "{error}");
+
+    faults.set_full(false);
+    node.add_reader(9, addr(9)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_sixbells_build_joins_without_the_history() {
+    const SHARE_SCHEMAS_TAG: [u8; 4] = 0x1b_u32.to_le_bytes();
+
+    // An unknown tag makes the receiver reject the request as an older build does.
+    let was_sent = Arc::new(AtomicBool::new(false));
+    let sent = was_sent.clone();
+    let mut members = Members::new(Mode::Strong);
+    members.hosts.wrap_transport = Arc::new(move |_, transport| {
+        let sent = sent.clone();
+        intercept(transport, move |mut call| {
+            let request = &mut call.request;
+            if request.kind == Kind::Status && request.body.starts_with(&SHARE_SCHEMAS_TAG) {
+                request.body = u32::MAX.to_le_bytes().to_vec().into();
+                sent.store(true, Ordering::Relaxed);
+            }
+            async move { call.send().await }
+        })
+    });
+    assert!(members.deploy(&IDS, OLD).await);
+    assert!(members.roll_out(&IDS, NEW).await);
+
+    replace(&mut members, 3, NEW).await;
+    assert!(was_sent.load(Ordering::Relaxed));
+}
