@@ -97,6 +97,24 @@ async fn new_member_knows_the_builds_that_were_once_rolled_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rollback_of_a_node_that_has_yet_to_join_removes_no_field() {
+    for mode in MODES {
+        let mut members = upgraded_by_replacement(mode).await;
+        members.wipe(3).await;
+        members.hosts.isolate(3);
+        members.restart(&[3], NEW).await;
+        members.stop(3).await;
+        members.hosts.network.heal();
+
+        assert!(!members.deploy(&[3], OLD).await, "the old build serves in {mode:?} mode");
+        members.send(1, pay).await.unwrap();
+        sleep_secs(3).await;
+        members.snapshot(&[1, 2]).await;
+        assert_refuses_old_build(&mut members, 2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_cannot_store_the_history_is_not_added() {
     let mut members = after(&[OLD, NEW]).await;
     let faults = members.hosts.use_faulty_disks();
