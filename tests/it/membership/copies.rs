@@ -103,12 +103,15 @@ async fn moved_cluster_that_has_accepted_writes_is_not_marked() {
     for ((_, from), (_, to)) in PEERS.into_iter().zip(moved) {
         deployment.stop(from).await;
         deployment.storage.insert(to.into(), deployment.storage[from].copy());
+        // A leader that cannot reach its own new address does not record it.
+        deployment.network.cut(to, to);
     }
     deployment.start_all(&moved).await;
     assert_eq!(deployment.increment("new2", 1, 1).await, 2);
 
     assert!(!deployment.has_voters("new2", ["new1", "new2", "new3"]));
     deployment.start_all(&PEERS).await;
+    deployment.network.heal();
     sleep_secs(5).await;
 
     for (_, addr) in moved {
