@@ -153,3 +153,25 @@ fn insertion_before_observed_element_is_a_reordering() {
     let elsewhere = [list(1, 3, 0, &[1, 3]), list(2, 4, 5, &[1, 2, 3])];
     assert!(reorderings(&elsewhere).is_empty());
 }
+
+/// A wrong clock puts process 9's write before the one that process 7 has already read. Process 7
+/// never observed it, so its second read is a violation only if process 8 cannot have retried.
+#[test]
+fn register_read_does_not_observe_every_earlier_write() {
+    let to = |value| Command::Write { key: 1, value };
+    let seen = |number, times, value| {
+        read(number, 7, times, Query::Register(1), Answer::Register(Some(value)))
+    };
+    let violations = |returned| {
+        let operations = [
+            write(1, 8, (0, returned), to(10), Response::Done),
+            write(2, 6, (20, 21), to(20), Response::Done),
+            seen(3, (30, 31), 20),
+            seen(4, (50, 51), 10),
+            write(5, 9, (60, 61), to(50), Response::Done),
+        ];
+        guarantees(&Visibility::new(&operations, &[1, 5, 2]), |_| true).lapses
+    };
+    assert_eq!(violations(40), []);
+    assert_eq!(violations(10), [SessionViolation { read: 3, write: 1, own: false }]);
+}

@@ -1,9 +1,9 @@
 //! Determines which writes were visible to each read of a [`Workbench`].
 //!
 //! Workloads write unique values, so a value identifies its write. A read of a set or a list
-//! reveals every write that it observed. A read of a register reveals only the last one, and is
-//! taken to have observed all earlier writes too. A write that is rejected in the final order has
-//! no effect, so no read can miss it.
+//! reveals every write that it observed. A read of a register reveals only the last one, and may
+//! have observed any earlier write too. A write that is rejected in the final order has no effect,
+//! so no read can miss it.
 //!
 //! Counters, locks and accounts are not supported, because their values do not identify a write.
 
@@ -41,7 +41,7 @@ pub(super) struct EffectiveWrite {
 /// The writes that a read observed, as positions in the final order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ObservedWrites {
-    /// All writes up to and including this position, or no writes.
+    /// The write at this position and possibly those before it, or no writes.
     Prefix(Option<usize>),
     /// Exactly these writes.
     Exactly(BTreeSet<usize>),
@@ -61,7 +61,13 @@ impl ObservedWrites {
 
     /// Whether the read definitely observed the write at this position.
     pub(super) fn definitely_contains(&self, position: usize) -> bool {
-        *self != ObservedWrites::RevokedValue && self.may_contain(position)
+        match self {
+            // A write that is earlier in the final order may have been invoked only after the read,
+            // or on the other side of a partition.
+            ObservedWrites::Prefix(last) => *last == Some(position),
+            ObservedWrites::Exactly(positions) => positions.contains(&position),
+            ObservedWrites::RevokedValue => false,
+        }
     }
 }
 
