@@ -3,10 +3,10 @@
 use sixbells::Mode;
 
 use super::{
-    changes::{add, pay},
+    changes::{add, pay, pay_extra},
     members::{Build, Members, build},
 };
-use crate::support::{IDS, sleep_secs};
+use crate::support::{IDS, MODES, sleep_secs};
 
 /// Returns three members that have run each of `builds`.
 pub(super) async fn after(builds: &[Build]) -> Members {
@@ -57,4 +57,28 @@ async fn earlier_rollback_does_not_keep_a_member_from_catching_up_during_a_remov
     }
 
     assert!(members.deploy(&[3], build!(counting)).await, "{:?}", members.refusals);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_refuses_only_an_upgrade_that_adds_a_parameter() {
+    for mode in MODES {
+        let mut members = Members::new(mode);
+        let faults = members.hosts.use_faulty_disks();
+        assert!(members.deploy(&IDS, build!(base)).await);
+        members.send(1, pay).await.unwrap();
+
+        faults.set_full(true);
+        members.restart(&IDS, build!(with_query)).await;
+        assert_eq!(members.running.len(), 3, "{:?}", members.refusals);
+        members.restart(&IDS, build!(with_parameter)).await;
+        assert!(members.running.is_empty());
+        assert!(members.has_refusal("record the new parameters"), "{:?}", members.refusals);
+
+        faults.set_full(false);
+        assert!(members.deploy(&IDS, build!(with_parameter)).await, "{:?}", members.refusals);
+        members.send(1, pay_extra).await.unwrap();
+        sleep_secs(1).await;
+        assert!(!members.deploy(&IDS, build!(base)).await);
+        assert!(members.has_refusal(".extra`"), "{:?}", members.refusals);
+    }
 }
