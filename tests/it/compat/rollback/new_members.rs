@@ -131,6 +131,24 @@ async fn node_that_cannot_store_the_history_is_not_added() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn eventual_node_that_joined_on_a_full_disk_refuses() {
+    let mut members = upgraded_by_replacement(Mode::Eventual).await;
+    members.wipe(3).await;
+    let faults = members.hosts.use_faulty_disks();
+    members.hosts.isolate(3);
+    members.restart(&[3], NEW).await;
+
+    faults.set_full(true);
+    members.hosts.network.heal();
+    sleep_secs(3).await;
+    faults.set_full(false);
+    sleep_secs(10).await;
+    assert!(members.facts(3).await.unwrap().is_superset(&members.acknowledged));
+
+    assert_refuses_old_build(&mut members, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn older_sixbells_build_joins_without_the_history() {
     const SHARE_SCHEMAS_TAG: [u8; 4] = 0x1b_u32.to_le_bytes();
 
