@@ -12,6 +12,7 @@
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
 //! - A node has stored the leader's schema history before it becomes a member.
+//! - Each founder has stored the other founders' histories before the cluster forms.
 
 use std::{
     collections::BTreeMap,
@@ -19,6 +20,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -110,8 +112,51 @@ impl<R: Runtime> SchemaChecker<R> {
 
         let history = self.ctx.schemas.encode_history().into();
         let request = rpc::ShareSchemas { node: self.ctx.identity.node, history };
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
         let timeout = self.ctx.request_deadline(deadline) - R::Instant::now();
+        self.send_history(node, addr, request, timeout).await
+    }
+
+    /// Gives each founder the others' histories if their schemas differ, so that they all know which
+    /// is older. `reports` has the address and probe response of every founder but this one.
+    ///
+    /// The coordinator relays the histories, because the others need not reach each other yet. An
+    /// error names the founder that has failed.
+    pub(crate) async fn exchange_founder_schemas(
+        &self,
+        reports: &[(NodeId, &str, NodeInfo)],
+    ) -> Result<(), (NodeId, Error)> {
+        let local = self.ctx.schemas.fingerprints();
+        if reports.iter().all(|(.., probe)| probe.schemas.is_none_or(|peer| peer == local)) {
+            return Ok(());
+        }
+
+        let local_id = self.ctx.identity.node;
+        let others = || reports.iter().filter(|(.., probe)| probe.schemas.is_some());
+        let mut histories = vec![(local_id, Bytes::from(self.ctx.schemas.encode_history()))];
+        for (node, addr, _) in others() {
+            let history = self.fetch_schema(*node, addr).await.map_err(|error| (*node, error))?;
+            self.handle_share_schemas(*node, &history).await.map_err(|error| (local_id, error))?;
+            histories.push((*node, history.into()));
+        }
+
+        for (node, addr, _) in others() {
+            for (owner, history) in histories.iter().filter(|(owner, _)| owner != node) {
+                let request = rpc::ShareSchemas { node: *owner, history: history.clone() };
+                let sent = self.send_history(*node, addr, request, self.ctx.config.request_timeout);
+                sent.await.map_err(|error| (*node, error))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_history(
+        &self,
+        node: NodeId,
+        addr: &str,
+        request: rpc::ShareSchemas,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
         match reply.map_err(|error| Error::Unavailable(error.to_string()))? {
             Err(error) if error.code() == ErrorCode::OlderBuild => Ok(()),
@@ -121,14 +166,12 @@ impl<R: Runtime> SchemaChecker<R> {
 
     pub(crate) async fn handle_share_schemas(
         &self,
-        sender: NodeId,
+        owner: NodeId,
         history: &[u8],
     ) -> Result<(), Error> {
         let node = self.ctx.identity.node;
-        self.ctx.schemas.inherit_history(node, sender, history);
-        self.ctx.schemas.persist::<R>().await.map_err(|error| {
-            Error::Unavailable(format!("node {node} cannot store the schema history: {error}"))
-        })
+        self.ctx.schemas.inherit_history(node, owner, history);
+        self.ctx.schemas.persist_inherited::<R>(node).await
     }
 
     /// Whether a probed node reports another command or state schema than this node's.

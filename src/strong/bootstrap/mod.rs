@@ -5,8 +5,9 @@
 //!    If some founders have a backup to restore, the lowest of those is.
 //! 3. The coordinator begins an *attempt* under a new cluster ID, commits to it, and asks the others
 //!    to commit too. A commitment is durable, and names the attempt and the coordinator's disk.
-//! 4. Once all have committed, the coordinator polls again. If it is still the coordinator, and the
-//!    disks are the same, it *founds* the cluster: it stores the first entry, or the backup.
+//! 4. Once all have committed, and know each other's schemas, the coordinator polls again. If it is
+//!    still the coordinator, and the disks are the same, it *founds* the cluster: it stores the first
+//!    entry, or the backup.
 //!
 //! A coordinator abandons its attempt if it restarts, or if a poll contradicts step 2. It then
 //! releases its own commitment. The other founders release theirs when they see that.
@@ -48,7 +49,8 @@ use self::{
 };
 use super::{
     addresses::tracker::AddressTracker, context::NodeContext, probe::Prober, raft::errors,
-    shared::POLL_INTERVAL, snapshots::SnapshotService, split_brain::fence::SplitBrainFence,
+    schemas::SchemaChecker, shared::POLL_INTERVAL, snapshots::SnapshotService,
+    split_brain::fence::SplitBrainFence,
 };
 use crate::{
     error::Error,
@@ -93,6 +95,7 @@ enum NextRound {
 pub(crate) struct Bootstrap<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prober: Arc<Prober<R>>,
+    schema_checker: Arc<SchemaChecker<R>>,
     addresses: Arc<AddressTracker<R>>,
     snapshots: Arc<SnapshotService<R>>,
     fence: Arc<SplitBrainFence>,
@@ -106,6 +109,7 @@ impl<R: Runtime> Bootstrap<R> {
     pub(super) fn new(
         ctx: &Arc<NodeContext<R>>,
         prober: &Arc<Prober<R>>,
+        schema_checker: &Arc<SchemaChecker<R>>,
         addresses: &Arc<AddressTracker<R>>,
         snapshots: &Arc<SnapshotService<R>>,
         fence: &Arc<SplitBrainFence>,
@@ -113,6 +117,7 @@ impl<R: Runtime> Bootstrap<R> {
         Arc::new(Self {
             ctx: ctx.clone(),
             prober: prober.clone(),
+            schema_checker: schema_checker.clone(),
             addresses: addresses.clone(),
             snapshots: snapshots.clone(),
             fence: fence.clone(),
@@ -237,18 +242,26 @@ impl<R: Runtime> Bootstrap<R> {
         others.sort_by_key(|(node, _)| poll[node].is_some_and(|founder| founder.cluster_id == 0));
 
         progress.all_support_fencing = true;
+        let mut reports = Vec::new();
         for (node, addr) in others {
             let reason = match self.prober.probe_with_identity(*node, addr, cluster_id).await {
                 Ok(reply) if coordination.is_commitment(*node, &self.to_founder(&reply)) => {
                     // Fencing tokens shipped together with the probe field `moved_peers`, so a
                     // build that reports that field supports them.
                     progress.all_support_fencing &= reply.moved_peers.is_some();
+                    reports.push((*node, addr.as_str(), reply));
                     continue;
                 }
                 Ok(_) => "has joined another cluster, or restarted on another volume".into(),
                 Err(error) => failure_reason(&error),
             };
             self.warn_bootstrap_blocked(*node, &reason);
+            return NextRound::Soon;
+        }
+
+        if let Err((node, error)) = self.schema_checker.exchange_founder_schemas(&reports).await {
+            let reason = format!("could not exchange schemas. Cause: {}", failure_reason(&error));
+            self.warn_bootstrap_blocked(node, &reason);
             return NextRound::Soon;
         }
 

@@ -253,20 +253,25 @@ impl Members {
 
     /// Restarts these members together, and returns as soon as each has started or refused.
     pub(super) async fn restart(&mut self, ids: &[u64], build: Build) {
-        for id in ids {
+        self.restart_each(ids.iter().map(|id| (*id, build)).collect()).await;
+    }
+
+    /// Like [`restart`](Self::restart), with a build for each member.
+    pub(super) async fn restart_each(&mut self, mut starting: Vec<(u64, Build)>) {
+        for (id, _) in &starting {
             self.stop(*id).await;
         }
 
-        let mut starting = ids.to_vec();
         while !starting.is_empty() {
-            let starts =
-                starting.iter().map(|id| within_secs(15, (build.start)(self.launch(*id, build))));
+            let starts = starting
+                .iter()
+                .map(|(id, build)| within_secs(15, (build.start)(self.launch(*id, *build))));
             let results = join_all(starts).await;
-            for (id, result) in std::mem::take(&mut starting).into_iter().zip(results) {
+            for ((id, build), result) in std::mem::take(&mut starting).into_iter().zip(results) {
                 match result {
                     Some(Ok(member)) => drop(self.running.insert(id, member)),
                     // A healing replica restarts under its new ID.
-                    Some(Err(StartError::Reassigned(_))) => starting.push(id),
+                    Some(Err(StartError::Reassigned(_))) => starting.push((id, build)),
                     Some(Err(error)) => self.record_refusal(id, build, &error.to_string()),
                     None => self.record_refusal(id, build, "it is not admitted"),
                 }

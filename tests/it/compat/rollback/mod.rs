@@ -5,6 +5,7 @@
 
 mod builds;
 mod changes;
+mod founders;
 mod histories;
 mod large_states;
 mod members;
