@@ -16,8 +16,8 @@
 //! # Limits
 //!
 //! - A schema that the cluster has never run counts as an upgrade. A restore starts a new history.
-//! - An upgrade that replaces the members is recorded only if it adds a field. Undoing any other
-//!   upgrade drops no value.
+//! - An upgrade that replaces members is recorded only if it adds a field. A removal then needs
+//!   `MAY_LOSE`, because a new member cannot tell it from a rollback.
 //! - Types with the same name count as one, because a field's path has no module.
 //! - A lagging member that a rolling upgrade has yet to reach may catch up from a state that lacks
 //!   a removed field. It has the field's default until its own upgrade.

@@ -194,6 +194,8 @@ build!(own_pay counting_with_query { #[serde(default)] payments: u32 } {
     }
 } |shop| facts("count", [shop.payments]));
 
+build!(base_losing_payments {} { const MAY_LOSE: &[&str] = &["Shop.payments"]; } |_| Vec::new());
+
 build!(with_tips {} { pub fn tip(&mut self, id: u32) { self.paid.insert(id); } } |_| Vec::new());
 build!(without_tips {} { const MAY_LOSE: &[&str] = &["Command::Tip"]; } |_| Vec::new());
 

@@ -88,6 +88,35 @@ async fn upgrade_by_replacement_is_not_undone_by_replacement() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn declared_removal_by_replacement_refuses_a_rollback_and_completes() {
+    const REMOVAL: Build = build!(base_losing_payments);
+
+    for mode in MODES {
+        let mut members = Members::new(mode);
+        members.eager_snapshots = &IDS;
+        assert!(members.deploy(&IDS, build!(counting)).await);
+        replace(&mut members, 3, REMOVAL).await;
+        members.make_leader(3).await;
+        members.send(3, pay).await.unwrap();
+        sleep_secs(3).await;
+        members.snapshot(&IDS).await;
+
+        assert!(!members.deploy(&[3], build!(counting)).await);
+        assert!(members.has_refusal("lacks the field `Shop.payments`"), "{:?}", members.refusals);
+        assert!(members.deploy(&[3], REMOVAL).await, "{:?}", members.refusals);
+
+        // A member that heals on the old build must not reverse the order of the builds.
+        members.make_leader(3).await;
+        members.wipe(2).await;
+        members.restart(&[2], build!(counting)).await;
+        sleep_secs(10).await;
+        replace(&mut members, 2, REMOVAL).await;
+        assert!(members.deploy(&[1], REMOVAL).await, "{:?}", members.refusals);
+        members.assert_equal_builds_agree("after the removal").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_member_knows_the_builds_that_were_once_rolled_back() {
     let mut members = after(&[build!(base), OLD, build!(base), NEW]).await;
     replace(&mut members, 3, NEW).await;
