@@ -23,7 +23,7 @@ use crate::{
     sim::{
         Host, SimRuntime,
         cluster::{CLUSTER, Cluster, observer::Subject},
-        invariants::liveness::poll_until,
+        invariants::liveness::{eventually, poll_until},
         world::{self, network::LoadBalancer},
     },
 };
@@ -147,7 +147,15 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             return Ok(());
         }
         written.map_err(|message| format!("{message}: {error}"))?;
-        if self.read_state(node).await.is_some_and(|(after, _)| after == before) {
+
+        // A follower forwards writes even while it catches up, but can serve no watch until then.
+        let read_backend = async || {
+            self.replace_retired_backend(external, &mut node).await;
+            self.read_state(node).await
+        };
+        let timeout_message = "a member that forwards writes cannot serve a read";
+        let (after, _) = eventually(timeout_message, read_backend).await?;
+        if after == before {
             return Err(
                 "a write was acknowledged but not applied, which indicates a reused session ID"
                     .to_owned(),
