@@ -245,6 +245,9 @@ async fn fork_does_not_name_its_own_member_among_those_of_the_original() {
     deployment.recover(1, "n1", &FIVE_PEERS, &[2, 3, 4, 5]).await.unwrap();
     deployment.add_member(102, "n2").await;
 
+    // The original's notice replaces the warning from the fork's poll. Both have the same period, so
+    // without latency, the notice could follow every poll before the test sees its warning.
+    deployment.network.delay(Duration::from_millis(5));
     for (id, addr) in &FIVE_PEERS[2..] {
         deployment.start(*id, addr, &FIVE_PEERS).await;
     }
