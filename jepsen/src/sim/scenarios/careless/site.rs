@@ -227,7 +227,8 @@ impl Site {
         world::boot(host);
         disk.boot();
         let cluster = inspect::cluster_id(&disk).unwrap_or(0);
-        self.ledger.lock().on_start((host, volume), cluster, &settings);
+        let has_snapshot = disk.snapshot_bytes() > 0;
+        self.ledger.lock().on_start((host, volume), cluster, has_snapshot, &settings);
 
         let site = self.clone();
         let (sender, receiver) = oneshot::channel();

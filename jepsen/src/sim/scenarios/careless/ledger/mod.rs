@@ -4,6 +4,8 @@
 //! agree.
 
 mod forks;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -84,6 +86,8 @@ struct Process {
     backup: Option<Backup>,
     /// Its value of `SIXBELLS_RECOVER`.
     recovery: Option<String>,
+    /// Whether its volume had a snapshot when it started.
+    found_snapshot: bool,
     started_at: Duration,
     /// When its startup finished, unless it has stopped since.
     listening_since: Option<Duration>,
@@ -92,7 +96,7 @@ struct Process {
 #[derive(Default)]
 struct Volume {
     cluster: ClusterId,
-    /// Whether a log entry or a snapshot was ever stored here.
+    /// Whether a log entry or a snapshot is stored here, although perhaps not durably.
     has_data: bool,
     /// Whether its node was the survivor of a forced recovery.
     was_recovered: bool,
@@ -160,6 +164,7 @@ impl Ledger {
         &mut self,
         volume: VolumeId,
         cluster: ClusterId,
+        has_snapshot: bool,
         settings: &NodeSettings,
     ) {
         // A power failure may have undone the last change of the ID.
@@ -168,6 +173,7 @@ impl Ledger {
             volume,
             backup: settings.backup.clone(),
             recovery: settings.recovery.clone(),
+            found_snapshot: has_snapshot,
             started_at: world::now(),
             listening_since: None,
         };
@@ -246,6 +252,13 @@ impl Ledger {
     fn on_log_opened(&mut self, host: Host, last: Option<LogId>) {
         let Some(process) = self.processes.get(&host) else { return };
         let volume = self.volumes.entry(process.volume).or_default();
+
+        // A power failure can undo the first data. The node's current backup is then pending again.
+        if last.is_none() && !process.found_snapshot {
+            volume.has_data = false;
+            volume.unused_backup = None;
+        }
+
         // An interrupted recovery has moved the log's end to an entry of the next cluster.
         let entries = self.clusters.get(&volume.cluster).map(|cluster| &cluster.entries);
         if last.is_none_or(|last| entries.is_some_and(|entries| entries.contains(&last))) {
