@@ -15,7 +15,8 @@
 //!
 //! # Limits
 //!
-//! - A schema that the cluster has never run counts as an upgrade. A restore starts a new history.
+//! - A schema that the cluster has never run counts as an upgrade.
+//! - A restore continues the backup's schema history only if the state's schema is unchanged.
 //! - An upgrade that replaces members is recorded only if it adds a field. A removal then needs
 //!   `MAY_LOSE`, because a new member cannot tell it from a rollback.
 //! - Types with the same name count as one, because a field's path has no module.
@@ -39,7 +40,7 @@ pub(crate) struct Lineage {
     #[serde(rename = "release")]
     app_version: u32,
     #[serde(rename = "past")]
-    retired: RetiredSchemas,
+    pub(crate) retired: RetiredSchemas,
     /// The defaults of the state's fields.
     defaults: FieldDefaults,
 }

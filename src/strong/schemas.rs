@@ -175,7 +175,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Whether a probed node reports another command or state schema than this node's.
-    fn has_other_schema(&self, probe: &NodeInfo) -> bool {
+    pub(crate) fn has_other_schema(&self, probe: &NodeInfo) -> bool {
         let local = self.ctx.schemas.fingerprints();
         probe.schemas.is_some_and(|peer| (peer.command, peer.state) != (local.command, local.state))
     }

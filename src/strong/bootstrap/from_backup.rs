@@ -37,21 +37,37 @@ use crate::{
     why::warnings::WarningKind,
 };
 
+/// What the founders have reported about their builds.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FounderBuilds {
+    /// Whether every build supports fencing tokens. If so, tokens continue from the new log index,
+    /// above any that the old cluster issued. Such a build also retains idempotency keys by age, so
+    /// the keys keep their ages.
+    pub(super) all_support_fencing: bool,
+    /// Whether a founder has another schema than this node.
+    pub(super) schemas_differ: bool,
+}
+
 impl<R: Runtime> Bootstrap<R> {
     /// Locks the backup that the cluster will be bootstrapped from, if a restore is pending.
     fn pending_restore(&self) -> MutexGuard<'_, Option<PendingRestore>> {
         self.pending_restore.lock()
     }
 
+    /// Stores the schemas that the backup's cluster had retired, if a restore is pending. Without
+    /// them, the new cluster would take a rollback for a removal.
+    pub(super) async fn inherit_history_of_backup(&self) -> Result<(), Error> {
+        let retired = self.pending_restore().as_ref().and_then(PendingRestore::history_to_inherit);
+        let Some(retired) = retired else { return Ok(()) };
+        self.ctx.schemas.inherit_from_backup(retired);
+        self.ctx.schemas.persist_inherited::<R>(self.ctx.identity.node).await
+    }
+
     /// Bootstraps the cluster with these members and the state from the backup.
-    ///
-    /// `all_support_fencing` is whether every member's build supports fencing tokens. If so, tokens
-    /// continue from the new log index, above any that the old cluster issued. Such a build also
-    /// retains idempotency keys by age, so the keys keep their ages.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<NodeId, Member>,
-        all_support_fencing: bool,
+        builds: FounderBuilds,
     ) -> Result<(), Error> {
         // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
         // fails, the next one reads the file again.
@@ -75,6 +91,12 @@ impl<R: Runtime> Bootstrap<R> {
         } = loaded;
         let warning = applier.restore_warning();
 
+        // The old cluster may never have run another founder's build. Only this node's lineage then
+        // tells that founder that it would drop the fields of a later version.
+        if builds.schemas_differ {
+            applier = self.ctx.schemas.with_local_lineage(applier);
+        }
+
         // Only builds that support cluster time report their wall clock, so a sample from every
         // member shows that all of them can decode timestamps.
         if members
@@ -87,7 +109,7 @@ impl<R: Runtime> Bootstrap<R> {
         // Place the snapshot far beyond the backup's last entry, so that no index of the old
         // cluster is reused.
         let last = first_log_id_after_restore(backup_last, applier.time(), wall_clock_ms::<R>());
-        if all_support_fencing {
+        if builds.all_support_fencing {
             applier.raise_fencing_token(last.index);
         } else {
             applier.forget_key_ages();

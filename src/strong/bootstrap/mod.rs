@@ -44,6 +44,7 @@ mod rules;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use self::{
+    from_backup::FounderBuilds,
     restore::PendingRestore,
     rules::{Coordination, Poll, Step},
 };
@@ -77,8 +78,7 @@ struct Progress<R: Runtime> {
     /// When this node started waiting for the other founders.
     waiting_since: R::Instant,
     coordination: Option<Coordination>,
-    /// Whether all founders that have committed support fencing tokens.
-    all_support_fencing: bool,
+    founder_builds: FounderBuilds,
 }
 
 /// When the next round of the bootstrap is due.
@@ -133,7 +133,7 @@ impl<R: Runtime> Bootstrap<R> {
         let mut progress = Progress {
             waiting_since: R::Instant::now(),
             coordination: None,
-            all_support_fencing: false,
+            founder_builds: FounderBuilds::default(),
         };
 
         while !self.is_initialized() {
@@ -241,14 +241,10 @@ impl<R: Runtime> Bootstrap<R> {
         others.retain(|(node, _)| **node != coordinator);
         others.sort_by_key(|(node, _)| poll[node].is_some_and(|founder| founder.cluster_id == 0));
 
-        progress.all_support_fencing = true;
         let mut reports = Vec::new();
         for (node, addr) in others {
             let reason = match self.prober.probe_with_identity(*node, addr, cluster_id).await {
                 Ok(reply) if coordination.is_commitment(*node, &self.to_founder(&reply)) => {
-                    // Fencing tokens shipped together with the probe field `moved_peers`, so a
-                    // build that reports that field supports them.
-                    progress.all_support_fencing &= reply.moved_peers.is_some();
                     reports.push((*node, addr.as_str(), reply));
                     continue;
                 }
@@ -259,7 +255,19 @@ impl<R: Runtime> Bootstrap<R> {
             return NextRound::Soon;
         }
 
-        if let Err((node, error)) = self.schema_checker.exchange_founder_schemas(&reports).await {
+        let mut probes = reports.iter().map(|(.., probe)| probe);
+        progress.founder_builds = FounderBuilds {
+            // Fencing tokens shipped together with the probe field `moved_peers`, so a build that
+            // reports that field supports them.
+            all_support_fencing: probes.clone().all(|probe| probe.moved_peers.is_some()),
+            schemas_differ: probes.any(|probe| self.schema_checker.has_other_schema(probe)),
+        };
+
+        let exchanged = match self.inherit_history_of_backup().await {
+            Ok(()) => self.schema_checker.exchange_founder_schemas(&reports).await,
+            Err(error) => Err((coordinator, error)),
+        };
+        if let Err((node, error)) = exchanged {
             let reason = format!("could not exchange schemas. Cause: {}", failure_reason(&error));
             self.warn_bootstrap_blocked(node, &reason);
             return NextRound::Soon;
@@ -283,7 +291,7 @@ impl<R: Runtime> Bootstrap<R> {
             return Ok(NextRound::Never);
         }
 
-        match self.bootstrap_from_backup(members, progress.all_support_fencing).await {
+        match self.bootstrap_from_backup(members, progress.founder_builds).await {
             Ok(()) => {
                 self.finish_restore().await;
                 Ok(NextRound::Never)

@@ -10,6 +10,7 @@ mod histories;
 mod large_states;
 mod members;
 mod new_members;
+mod restores;
 mod returned_parameter;
 mod scenario;
 
