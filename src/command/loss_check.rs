@@ -134,7 +134,7 @@ struct ValueScan<'a> {
 
 impl ValueScan<'_> {
     fn run(&mut self, reader: &Schema, input: &mut dyn io::Read) -> io::Result<()> {
-        reader.copy_filtered(&mut TokenReader::new(input), &mut io::sink(), self)
+        reader.copy_filtered(&mut TokenReader::new(input), io::sink(), self)
     }
 
     fn run_on_stored_rows(&mut self, loaded: &dyn DynStateMachine) -> io::Result<()> {

@@ -27,15 +27,23 @@ impl Schema {
     pub(crate) fn copy_filtered(
         &self,
         input: &mut TokenReader<'_>,
-        out: &mut dyn io::Write,
+        out: impl io::Write,
         filter: &mut dyn FieldFilter,
     ) -> io::Result<()> {
-        FilteredCopy { schema: self, input, out, filter }.copy_value(&self.root, Owner::default())
+        let mut copy = FilteredCopy {
+            schema: self,
+            input,
+            out,
+            filter,
+            selected: Vec::new(),
+            taken_value: Vec::new(),
+        };
+        copy.copy_value(&self.root, Owner::default())
     }
 }
 
 /// The struct, or the enum and variant, to which a field belongs.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq)]
 struct Owner<'a> {
     type_name: &'a str,
     variant: Option<&'a str>,
@@ -50,14 +58,25 @@ impl Owner<'_> {
     }
 }
 
-struct FilteredCopy<'a, 'input> {
-    schema: &'a Schema,
-    input: &'a mut TokenReader<'input>,
-    out: &'a mut dyn io::Write,
-    filter: &'a mut dyn FieldFilter,
+/// A field that the filter has selected.
+struct SelectedField<'a> {
+    owner: Owner<'a>,
+    encoded_name: Box<[u8]>,
+    path: String,
 }
 
-impl<'a> FilteredCopy<'a, '_> {
+struct FilteredCopy<'a, 'input, W> {
+    schema: &'a Schema,
+    input: &'a mut TokenReader<'input>,
+    out: W,
+    filter: &'a mut dyn FieldFilter,
+    /// The fields selected so far. They recur in every row, and a path is slow to build.
+    selected: Vec<SelectedField<'a>>,
+    /// The first tokens of the last value that was taken out.
+    taken_value: Vec<u8>,
+}
+
+impl<'a, W: io::Write> FilteredCopy<'a, '_, W> {
     fn copy_value(&mut self, ty: &'a Type, owner: Owner<'a>) -> io::Result<()> {
         let header = self.copy_token(|token| match token {
             Token::List(len) => Token::List(len),
@@ -112,11 +131,18 @@ impl<'a> FilteredCopy<'a, '_> {
         owner: Owner<'a>,
     ) -> io::Result<()> {
         let entry = self.input.next_raw(|name, bytes| {
+            let is_this =
+                |field: &SelectedField<'_>| *field.encoded_name == *bytes && field.owner == owner;
+            if let Some(index) = self.selected.iter().position(is_this) {
+                return Ok(Entry::Selected(index));
+            }
+
             let field = fields.get(name_of(name));
             if field.is_none() {
                 let path = owner.path_of(name_of(name));
                 if self.filter.selects(&path) {
-                    return Ok(Entry::Selected(path));
+                    self.selected.push(SelectedField { owner, encoded_name: bytes.into(), path });
+                    return Ok(Entry::Selected(self.selected.len() - 1));
                 }
             }
             let value_type = field.map_or(&Type::Any, |field| &field.value_type);
@@ -125,17 +151,19 @@ impl<'a> FilteredCopy<'a, '_> {
 
         match entry {
             Entry::Kept(value_type) => self.copy_value(value_type, owner),
-            Entry::Selected(path) => {
+            Entry::Selected(index) => {
                 self.out.write_all(PLACEHOLDER_ENTRY)?;
-                let value = self.take_value()?;
-                self.filter.on_value(&path, &value)
+                self.take_value()?;
+                self.filter.on_value(&self.selected[index].path, &self.taken_value)
             }
         }
     }
 
-    /// Consumes a value, and returns its first tokens.
-    fn take_value(&mut self) -> io::Result<Vec<u8>> {
-        let mut value = Vec::new();
+    /// Consumes a value, and leaves its first tokens in `taken_value`.
+    fn take_value(&mut self) -> io::Result<()> {
+        let value = &mut self.taken_value;
+        value.clear();
+
         let mut remaining = 1_usize;
         while remaining > 0 && value.len() <= DEFAULT_BYTES_MAX {
             let item_count = self.input.next_raw(|token, bytes| {
@@ -144,8 +172,7 @@ impl<'a> FilteredCopy<'a, '_> {
             })?;
             remaining = (remaining - 1).saturating_add(item_count);
         }
-        self.input.skip_values(remaining)?;
-        Ok(value)
+        self.input.skip_values(remaining)
     }
 
     fn copy_unchanged(&mut self, mut count: usize) -> io::Result<()> {
@@ -164,8 +191,8 @@ impl<'a> FilteredCopy<'a, '_> {
 enum Entry<'a> {
     /// It is copied, and its value has this type.
     Kept(&'a Type),
-    /// It is taken out, and has this path.
-    Selected(String),
+    /// It is taken out, and has this index among the selected fields.
+    Selected(usize),
 }
 
 /// Returns the name of a field or variant, or an empty string if `token` is no name.
@@ -245,5 +272,31 @@ mod tests {
             assert_eq!(copy, state(&Wide { notes: Vec::new(), ..row }));
             assert_eq!(notes.0, [taken_bytes; 2]);
         }
+    }
+
+    #[test]
+    fn keeps_a_field_of_the_same_name_in_another_struct() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Invoice<Row> {
+            row: Row,
+            notes: Vec<u8>,
+        }
+
+        let invoices = |row_notes: &[u8]| {
+            let row = Wide { notes: row_notes.into(), ..Wide::default() };
+            [2, 3].map(|note| Invoice { row: row.clone(), notes: vec![note] })
+        };
+        let mut saved = Vec::new();
+        payload::write_state(&invoices(&[1]), Encoding::MessagePack, &mut saved).unwrap();
+
+        let mut copy = Vec::new();
+        let mut notes = Notes(Vec::new());
+        Schema::of::<Vec<Invoice<Narrow>>>()
+            .copy_filtered(&mut TokenReader::new(&mut &saved[..]), &mut copy, &mut notes)
+            .unwrap();
+
+        let copy: Vec<Invoice<Wide>> =
+            payload::read_state(Encoding::MessagePack, &mut &copy[..]).unwrap();
+        assert_eq!(copy, invoices(&[]));
     }
 }

@@ -177,6 +177,7 @@ impl Token<'_> {
 }
 
 /// Parses the first token and returns the remaining input.
+#[inline(always)] // Copying a token out of a call costs more than parsing it.
 pub fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
 

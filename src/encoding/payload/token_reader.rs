@@ -34,6 +34,7 @@ impl<'a> TokenReader<'a> {
     }
 
     /// Like [`next_with`](Self::next_with), but also passes the token's encoding.
+    #[inline]
     pub(crate) fn next_raw<T>(
         &mut self,
         visit: impl FnOnce(Token<'_>, &[u8]) -> T,
