@@ -2,12 +2,12 @@
 #   docker build -f examples/deploy/Dockerfile -t bank .
 
 # Both images must have the same Debian release, so that the glibc versions match.
-ARG BUILD_IMAGE=rust:1.95-slim-trixie
+ARG BUILD_IMAGE=rust:1.100-slim-trixie
 ARG RUNTIME_IMAGE=debian:trixie-slim
 
 FROM $BUILD_IMAGE AS build
 # Stops rustup from downloading a second toolchain with the components in rust-toolchain.toml.
-ENV RUSTUP_TOOLCHAIN=1.95.0
+ENV RUSTUP_TOOLCHAIN=1.100.1
 WORKDIR /source
 COPY . .
 # `-p` leaves out the test kit and its bug injection code. The cache mounts speed up rebuilds, but are

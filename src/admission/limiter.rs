@@ -31,7 +31,7 @@ impl ConcurrencyLimit {
     /// Acquires `count` permits if that many are available.
     pub(crate) fn try_acquire(&self, count: usize) -> Option<LimitPermit<'_>> {
         self.in_use
-            .fetch_update(SeqCst, SeqCst, |in_use| {
+            .try_update(SeqCst, SeqCst, |in_use| {
                 in_use.checked_add(count).filter(|in_use| *in_use <= self.max)
             })
             .ok()?;

@@ -134,9 +134,8 @@ impl Series {
 
     fn adjust(&self, delta: f64) {
         let add_delta =
-            |value| Some((decode_gauge(value).unwrap_or(0.0) + delta).to_bits().wrapping_add(1));
-        // Cannot fail, because the closure always returns `Some`.
-        let _ = self.value.fetch_update(Relaxed, Relaxed, add_delta);
+            |value| (decode_gauge(value).unwrap_or(0.0) + delta).to_bits().wrapping_add(1);
+        self.value.update(Relaxed, Relaxed, add_delta);
         metrics::with_recorder(|r| r.register_gauge(&self.key_v24, &METADATA_V24).increment(delta));
         metrics_next::with_recorder(|r| {
             r.register_gauge(&self.key_v25, &METADATA_V25).increment(delta);

@@ -1,7 +1,5 @@
 //! The library's integration tests, with one topic per folder, built as a single binary.
 
-#![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
-
 mod api;
 mod bad_input;
 mod compat;

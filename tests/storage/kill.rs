@@ -78,7 +78,7 @@ fn subprocess_main() {
     let engine: LogEngine = std::env::var(ENGINE).unwrap().parse().unwrap();
     let mut rng = StdRng::seed_from_u64(std::env::var(SEED).unwrap().parse().unwrap());
     let log = open(engine, Path::new(&dir)).unwrap();
-    for n in 1.. {
+    for n in 1..=u64::MAX {
         let step = Step::random(&mut rng, &*log, 200);
         println!("@do {}", format_step(&step));
         let acknowledge = Box::new(move |result: std::io::Result<()>| {

@@ -1,8 +1,6 @@
 //! Integration tests that need the `tls` feature. They are a separate binary so that the other
 //! integration tests need not be compiled a second time with that feature.
 
-#![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
-
 mod access;
 // The feature adds the decoders of certificates and secrets to this test.
 #[path = "../it/bad_input/fuzz_corpus.rs"]

@@ -14,8 +14,7 @@ fn node() -> PathBuf {
 }
 
 fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary has a path");
-    test.ancestors().nth(2).expect("tests run from `deps`").join("examples").join(name)
+    Path::new(env!("CARGO_BIN_EXE_sixbells-test")).with_file_name("examples").join(name)
 }
 
 fn run_maelstrom(folder: &Path, node: &Path, arguments: &str) -> Output {

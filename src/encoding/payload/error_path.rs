@@ -126,10 +126,11 @@ fn first_change<'a>(old: &'a [u8], new: &[u8]) -> Option<&'a [u8]> {
     }
     match (split_container(old), split_container(new)) {
         (Some((Token::Map(_), old)), Some((Token::Map(_), new))) => {
-            let new = BTreeMap::from_iter(new.chunks_exact(2).map(|entry| (entry[0], entry[1])));
-            old.chunks_exact(2).find_map(|entry| match new.get(entry[0]) {
-                Some(value) => first_change(entry[1], value),
-                None => Some(entry[1]),
+            let new =
+                BTreeMap::from_iter(new.as_chunks().0.iter().map(|&[key, value]| (key, value)));
+            old.as_chunks().0.iter().find_map(|&[key, old_value]| match new.get(key) {
+                Some(new_value) => first_change(old_value, new_value),
+                None => Some(old_value),
             })
         }
         (Some((Token::List(len), old)), Some((Token::List(new_len), new))) if len == new_len => {

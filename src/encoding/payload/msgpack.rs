@@ -86,9 +86,9 @@ pub(super) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     match (split_container(new), split_container(old)) {
         // Two maps: every key-value pair of `old` must have a counterpart in `new`.
         (Some((Token::Map(_), new)), Some((Token::Map(_), old))) => {
-            old.chunks_exact(2).all(|field| {
-                let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
-                found.is_some_and(|found| only_adds_fields(found[1], field[1]))
+            old.as_chunks().0.iter().all(|[key, old_value]| {
+                let found = new.as_chunks().0.iter().find(|[new_key, _]| new_key == key);
+                found.is_some_and(|[_, new_value]| only_adds_fields(new_value, old_value))
             })
         }
         // Two lists: the elements must correspond one to one.

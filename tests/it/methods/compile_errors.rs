@@ -9,16 +9,24 @@ use std::{
     process::Command,
 };
 
-/// Returns the newest build of the library in `dir`. Older ones may be from other sources.
-fn library_in(dir: &Path) -> PathBuf {
-    let mut builds = Vec::new();
-    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
-        let name = entry.file_name().into_string().unwrap();
-        if name.starts_with("libsixbells-") && name.ends_with(".rlib") {
-            builds.push((entry.metadata().unwrap().modified().unwrap(), entry.path()));
-        }
-    }
-    builds.into_iter().max().unwrap().1
+fn paths_in(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path())
+}
+
+/// Returns the directories of all that Cargo has built: `build/<package>/<hash>/out`.
+fn output_dirs() -> Vec<PathBuf> {
+    let executable = env::current_exe().unwrap();
+    let build = executable.ancestors().find(|dir| dir.ends_with("build")).unwrap();
+    paths_in(build).flat_map(|package| paths_in(&package)).map(|unit| unit.join("out")).collect()
+}
+
+/// Returns the newest build of the library in `dirs`. Older ones may be from other sources.
+fn library_in(dirs: &[PathBuf]) -> PathBuf {
+    let builds = dirs.iter().flat_map(|dir| paths_in(dir)).filter(|path| {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        name.starts_with("libsixbells-") && name.ends_with(".rlib")
+    });
+    builds.max_by_key(|path| path.metadata().unwrap().modified().unwrap()).unwrap()
 }
 
 fn program(name: &str) -> PathBuf {
@@ -27,13 +35,12 @@ fn program(name: &str) -> PathBuf {
 
 /// Prepares to run rustc or rustdoc on `program`, with the library under the name `bells`.
 fn command(tool: &str, program: &Path, output_dir: &Path) -> Command {
-    let executable = env::current_exe().unwrap();
-    let dependencies = executable.parent().unwrap();
+    let dependencies = output_dirs();
     let mut command = Command::new(tool);
     command
         .args(["--edition=2024", "--crate-type=lib", "--error-format=short"])
-        .arg(format!("--extern=bells={}", library_in(dependencies).display()))
-        .arg(format!("-Ldependency={}", dependencies.display()))
+        .arg(format!("--extern=bells={}", library_in(&dependencies).display()))
+        .args(dependencies.iter().map(|dir| format!("-Ldependency={}", dir.display())))
         .arg(format!("--out-dir={}", output_dir.display()))
         .arg(program);
     command

@@ -75,7 +75,7 @@ async fn learner_is_promoted_only_when_caught_up_under_load() {
     cluster.start_empty_node(4).await;
     link.set_bandwidth(addr(4), 20_000);
     let writes = async {
-        for key in 0.. {
+        for key in 0..=u64::MAX {
             cluster.increment(leader, key, 1).await.unwrap();
             TokioRuntime::sleep(Duration::from_millis(20)).await;
         }

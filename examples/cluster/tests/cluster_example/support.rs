@@ -19,7 +19,8 @@ static SOCKETS: Mutex<()> = Mutex::new(());
 /// Returns the path of the example, which Cargo builds along with the tests.
 pub(crate) fn example() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("examples/cluster")
+    let examples = test.ancestors().map(|dir| dir.join("examples")).find(|dir| dir.is_dir());
+    examples.unwrap().join("cluster")
 }
 
 /// Nine free ports and a directory.

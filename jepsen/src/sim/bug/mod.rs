@@ -131,11 +131,10 @@ impl BugSpec {
 
     /// Returns whether the nodes must be replicas.
     pub(crate) fn needs_replicas(&self) -> bool {
-        #[cfg(feature = "plant")]
-        if library::REPLICAS.iter().any(|entry| entry.name == self.name) {
-            return true;
+        cfg_select! {
+            feature = "plant" => library::REPLICAS.iter().any(|entry| entry.name == self.name),
+            _ => false,
         }
-        false
     }
 
     /// Looks up a bug by its command-line name, or by a former name.

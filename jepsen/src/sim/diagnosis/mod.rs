@@ -218,7 +218,7 @@ fn is_serving(cluster: &Cluster<Workbench>) -> bool {
 
 /// Generates background writes for the whole run.
 async fn write_loop(cluster: Arc<Cluster<Workbench>>) {
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let pause = world::draw_duration(
             Stream::Load,
             Duration::from_millis(20)..Duration::from_millis(200),

@@ -172,14 +172,14 @@ impl VerifiedFile {
 
     fn write_sums(&self, blocks: &[u8], offset: u64) -> io::Result<()> {
         debug_assert!(offset.is_multiple_of(BLOCK_BYTES as u64), "a sum covers one whole block");
-        for (number, block) in (in_blocks(offset)..).zip(blocks.chunks_exact(BLOCK_BYTES)) {
+        for (number, block) in (in_blocks(offset)..).zip(blocks.as_chunks::<BLOCK_BYTES>().0) {
             self.sums.set(number, checksum(block))?;
         }
         Ok(())
     }
 
     fn verify(&self, blocks: &[u8], offset: u64) -> io::Result<()> {
-        for (number, block) in (in_blocks(offset)..).zip(blocks.chunks_exact(BLOCK_BYTES)) {
+        for (number, block) in (in_blocks(offset)..).zip(blocks.as_chunks::<BLOCK_BYTES>().0) {
             if checksum(block) != self.sums.get(number)? {
                 self.on_mismatch(number);
                 return Err(io::ErrorKind::InvalidData.into());

@@ -121,7 +121,7 @@ async fn non_reading_peer_gets_backpressure() {
     let server = start_server(options(1), Arc::new(service)).await;
     let mut connection = RawConnection::dial(&server, None, Lane::Client).await;
     let sent = async {
-        for call in 0.. {
+        for call in 0..=u64::MAX {
             connection.send(call, request(vec![0; 1_000])).await;
         }
     };

@@ -137,8 +137,8 @@ impl Decoder {
             text.append(&mut self.pending);
             return Ok(());
         };
-        let pairs = self.pending.chunks_exact(2);
-        let mut units: Vec<u16> = pairs.map(|pair| read_unit([pair[0], pair[1]])).collect();
+        let (pairs, _odd_byte) = self.pending.as_chunks();
+        let mut units: Vec<u16> = pairs.iter().copied().map(read_unit).collect();
         // Hold back a high surrogate until its low surrogate arrives.
         units.pop_if(|last| (0xd800..0xdc00).contains(last));
         self.pending.drain(..2 * units.len());
