@@ -232,7 +232,7 @@ pub(crate) fn skip_first_value(bytes: &[u8]) -> Option<&[u8]> {
 pub(super) fn skip_value(mut bytes: &[u8], levels: usize) -> Option<&[u8]> {
     // Count the values remaining in the innermost container and in each enclosing one.
     let mut remaining = 1;
-    let mut outer_remaining = SmallVec::<[usize; 16]>::new();
+    let mut outer_remaining = SmallVec::<usize, 16>::new();
 
     loop {
         while remaining == 0 {
