@@ -91,6 +91,7 @@
 //! - `SIXBELLS_TRACE=file` writes all events to a file. It requires `SIXBELLS_SEED` or
 //!   `SIXBELLS_PLAN`.
 
+mod example;
 mod random;
 
 use std::{
@@ -487,19 +488,10 @@ fn test_name() -> String {
 
 /// Returns the arguments with which `cargo test` runs the current test.
 fn test_selector() -> String {
-    match example_name() {
+    match env::current_exe().ok().and_then(|program| example::example_name(&program)) {
         Some(example) => format!("--example {example} {}", test_name()),
         None => test_name(),
     }
-}
-
-/// Returns the example's name if this test binary is a Cargo example. Reproducing a failure then
-/// needs `--example`.
-fn example_name() -> Option<String> {
-    let program = env::current_exe().ok()?;
-    let in_examples = program.parent()?.file_name()? == "examples";
-    let (name, _hash) = program.file_stem()?.to_str()?.rsplit_once('-')?;
-    in_examples.then(|| name.to_owned())
 }
 
 /// Returns the directory for failure artifacts: `sixbells` in Cargo's target directory.
