@@ -209,7 +209,7 @@ impl<C: Client> Probe<C> {
 async fn background_write_loop(writer: impl Client, events: Events) {
     let mut ticks = interval(BACKGROUND_INTERVAL);
     let mut writes = JoinSet::new();
-    for value in 0.. {
+    for value in 0..=u64::MAX {
         ticks.tick().await;
         let writer = writer.clone();
         writes.spawn(async move { writer.put(format!("other{}", value % 100), value).await });
