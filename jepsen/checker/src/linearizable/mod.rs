@@ -79,6 +79,7 @@ pub use explanation::Context;
 pub(crate) use footprint::ALLOCATION_BYTES;
 pub use object::{Contradiction, Decision, NEVER, Object, ObjectCall, Piece};
 pub(crate) use progress::Progress;
+#[cfg(feature = "cli")]
 pub(crate) use stream::DEFAULT_BATCH_SIZE;
 pub use stream::Stream;
 

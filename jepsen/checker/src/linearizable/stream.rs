@@ -104,6 +104,7 @@ impl<M: Model> Stream<M> {
     }
 
     /// Like [`in_batches_of`](Self::in_batches_of), but for a stream that is already in use.
+    #[cfg(feature = "cli")]
     pub(crate) fn set_batch_size(&mut self, calls: usize) {
         self.batch_size = calls.max(1);
     }
