@@ -331,11 +331,13 @@ impl SimDisk {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
             // Table rows and their checksums are read on demand rather than at startup. The state
-            // hash is optional and nearly always there, so it would waste many faults.
+            // hash is optional and nearly always there, so it would waste many faults. Startup
+            // never reads a file that a crash has left under its temporary name.
             false => {
                 !name.starts_with(TABLES_FILE)
                     && name != "state-hash"
                     && !name.starts_with("temporary")
+                    && !name.ends_with(".new")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
         })
