@@ -112,6 +112,13 @@ impl PeerTable {
             .all(|peer| peer.has_sent_request && peer.closed_timestamp > HlcTimestamp(0))
     }
 
+    /// Returns whether the peers among `nodes` have closed a timestamp since the last membership
+    /// change, which only a node that has joined does.
+    pub(crate) fn have_joined(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let mut peers = nodes.iter().filter_map(|node| self.by_id.get(node));
+        peers.all(|peer| peer.highest_closed() > HlcTimestamp(0))
+    }
+
     /// Returns whether a peer has announced that it is leaving.
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
         self.by_id.get(&node).is_some_and(|peer| peer.draining_author.is_some())

@@ -7,7 +7,8 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::{EventualCluster, IDS};
+use super::operator::formed_cluster;
+use crate::support::{EventualCluster, IDS, addr};
 
 /// A new node waits for every member, so it must stop being new before it adds an absent one.
 #[tokio::test(start_paused = true)]
@@ -32,4 +33,20 @@ async fn node_that_adds_an_absent_member_at_once_can_write_and_remove_it() {
 
     assert_eq!(node.handle().write(1).await, Ok(Ok(99)));
     node.remove(7).await.unwrap();
+}
+
+/// The second addition needs the vote of node 2, which must not be left waiting for node 3.
+#[tokio::test(start_paused = true)]
+async fn addition_lets_its_voters_finish_joining() {
+    for delay_ms in [0, 30] {
+        let mut cluster = formed_cluster(1).await;
+        cluster.network.delay(Duration::from_millis(delay_ms));
+        cluster.nodes[&1].add(2, addr(2)).await.unwrap();
+        cluster.start_node(2).await;
+        TokioRuntime::sleep(Duration::from_millis(100)).await;
+        cluster.nodes[&1].add(3, addr(3)).await.unwrap();
+
+        assert_eq!(cluster.nodes[&2].handle().write(1).await, Ok(Ok(98)), "{delay_ms} ms");
+        cluster.nodes[&1].remove(3).await.unwrap();
+    }
 }
