@@ -15,7 +15,7 @@
 
 /// The highest protocol version that this build understands. Nodes and clients announce it in the
 /// handshake. It gates both versioned responses and new kinds of log entries.
-pub(crate) const PROTOCOL_VERSION: u16 = 18;
+pub(crate) const PROTOCOL_VERSION: u16 = 19;
 
 /// The first protocol version that supports eventual mode's version operations.
 pub(crate) const CLUSTER_VERSION_PROTOCOL: u16 = 3;
@@ -44,6 +44,9 @@ pub(crate) const RELAY_PROTOCOL: u16 = 13;
 
 /// The first protocol version that stages batches, and that sends version vectors as differences.
 pub(crate) const STAGING_PROTOCOL: u16 = 14;
+
+/// The first protocol version in which the members record a new disk before it joins.
+pub(crate) const RECORD_DISK_PROTOCOL: u16 = 19;
 
 /// Marks a `request` field that carries versions: "formats!" in ASCII.
 const MAGIC: u64 = 0x666f_726d_6174_7321;

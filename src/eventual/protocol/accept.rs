@@ -13,7 +13,6 @@ use crate::{
     },
     error::{Error, ErrorCode},
     eventual::{log::Operation, types::HlcTimestamp},
-    types::ids::NodeId,
 };
 
 impl ProtocolState {
@@ -164,41 +163,4 @@ impl ProtocolState {
             | ProposalKind::MarkLearner { .. } => true,
         }
     }
-
-    /// Whether this node is new. It has joined the cluster once it has persisted a ceiling.
-    pub(crate) fn is_joining(&self) -> bool {
-        self.clock.ceiling() == HlcTimestamp(0)
-    }
-
-    /// Returns a peer that this new node must catch up with, and compare clocks with, before it
-    /// accepts writes.
-    pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
-        if !self.is_joining() {
-            return None;
-        }
-        let is_synced = |node| self.peers.by_id[&node].has_synced && self.skew.has_sampled(node);
-        let mut nodes = self.peers.by_id.keys().copied();
-        self.peers.awaiting_first_response().or_else(|| nodes.find(|node| !is_synced(*node)))
-    }
-
-    /// Fails while this node is new and some member has not responded. Only that member may know of
-    /// a removal, or of a vote that this node has forgotten with an earlier disk. Until then, this
-    /// node must neither take operations nor vote.
-    pub(crate) fn ensure_members_confirmed(&self) -> Result<(), Error> {
-        if self.is_joining()
-            && let Some(node) = self.peers.awaiting_first_response()
-        {
-            return Err(not_heard_error(node));
-        }
-        Ok(())
-    }
-
-    /// Returns a retryable error while this node is new and has not caught up with every peer.
-    pub(crate) fn initial_sync_error(&self) -> Option<Error> {
-        self.peer_pending_initial_sync().map(not_heard_error)
-    }
-}
-
-fn not_heard_error(node: NodeId) -> Error {
-    Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
 }

@@ -13,8 +13,8 @@
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
 //! - The record lists the participating disks. A disk is retired once its member is removed, or
-//!   has another disk in use. It can never rejoin, because its operations might belong below the
-//!   frontier of some member, even if this node's frontier has not moved.
+//!   another disk [joins](super::joining) in its place. It can never rejoin, because its operations
+//!   might belong below the frontier of some member, even if this node's frontier has not moved.
 
 use super::{
     ProtocolError, ProtocolState,
@@ -98,7 +98,7 @@ impl ProtocolState {
             retired.extend(removed.map(|(_, disk_id)| disk_id));
         }
         for (node, peer) in &self.peers.by_id {
-            if peer.disk_id == 0 || (frontier.is_none() && !peer.is_disk_in_use()) {
+            if peer.disk_id == 0 || (frontier.is_none() && !self.should_record_disk(peer)) {
                 continue;
             }
             retired.extend(disks.get(node).filter(|recorded| **recorded != peer.disk_id));
@@ -110,15 +110,16 @@ impl ProtocolState {
         (frontier.is_some() || record != self.finality).then_some(record)
     }
 
-    /// Returns whether the record lists a removed member, or lacks a disk that is in use.
+    /// Returns whether the record lists a removed member, or lacks a disk that it should list.
     fn has_unrecorded_disks(&self) -> bool {
         let recorded = &self.finality.disk_ids;
         let is_unrecorded = |(node, peer): (&NodeId, &PeerState)| {
-            recorded.get(node) != Some(&peer.disk_id) && peer.is_disk_in_use()
+            recorded.get(node) != Some(&peer.disk_id) && self.should_record_disk(peer)
         };
-        !self.is_joining()
-            && (self.are_members_logged && recorded.keys().any(|node| !self.is_member(*node))
-                || self.peers.by_id.iter().any(is_unrecorded))
+        let lists_removed_member = !self.is_joining()
+            && self.are_members_logged
+            && recorded.keys().any(|node| !self.is_member(*node));
+        lists_removed_member || self.peers.by_id.iter().any(is_unrecorded)
     }
 
     fn is_member(&self, node: NodeId) -> bool {
@@ -135,6 +136,11 @@ impl ProtocolState {
     /// Returns whether `node` has joined, on any disk.
     pub(crate) fn has_recorded_disk(&self, node: NodeId) -> bool {
         self.finality.disk_ids.contains_key(&node)
+    }
+
+    /// Returns the disk that is durably recorded for `node`.
+    pub(crate) fn recorded_disk(&self, node: NodeId) -> Option<DiskId> {
+        self.finality.disk_ids.get(&node).copied()
     }
 
     /// Returns whether a disk belongs to a removed member, or has been replaced.

@@ -26,6 +26,8 @@
 //!   assign a timestamp below a finality frontier that it does not know about.
 //! - A new node takes no operations until every peer has responded. Otherwise it could take those
 //!   of a removed node, which belong below that frontier.
+//! - A new node closes no timestamp until every peer has retired the disk that it replaces; see
+//!   [`joining`].
 
 mod accept;
 mod arrival_log;
@@ -34,6 +36,7 @@ pub(super) mod batch;
 mod clock_skew;
 mod finality;
 pub(super) mod history_summary;
+mod joining;
 pub(super) mod peer;
 mod peer_table;
 mod peer_tracking;

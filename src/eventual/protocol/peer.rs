@@ -39,6 +39,11 @@ pub(crate) struct PeerState {
     pub(crate) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(crate) disk_id: DiskId,
+    /// Whether `disk_id` is to be recorded because that disk or this node is
+    /// [joining](super::joining).
+    pub(super) is_disk_confirmed: bool,
+    /// Whether the peer has durably recorded this node's disk, at this node's request.
+    pub(super) has_recorded_our_disk: bool,
     /// The members at the time when the peer was found to have a new disk. Set until this node has
     /// decided whether it must deliver the old disk's revocation notices.
     pub(crate) members_at_disk_loss: Option<BTreeSet<NodeId>>,

@@ -137,7 +137,9 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Receipt(request) => {
                 Box::pin(self.handle_receipt_request(id, request, deadline)).await
             }
-            EventualRequest::Status(request) => Box::pin(self.dispatch_status(id, request)).await,
+            EventualRequest::Status(request) => {
+                Box::pin(self.dispatch_status(id, request, deadline)).await
+            }
             EventualRequest::Admin(AdminRequest::Backup { id: backup_id, offset }) => {
                 let chunk = Box::pin(self.backups.backup_chunk(backup_id, offset)).await;
                 rpc::Backup::reply(id, &chunk)
@@ -166,7 +168,12 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// Routes a status request. `id` is its header field, which may also hold protocol versions.
-    async fn dispatch_status(&self, id: RequestId, request: StatusRequest) -> Message {
+    async fn dispatch_status(
+        &self,
+        id: RequestId,
+        request: StatusRequest,
+        deadline: R::Instant,
+    ) -> Message {
         let reject = |problem: &str| {
             rpc::Status::reply(id, &Err(Error::refused(ErrorCode::Misconfigured, problem)))
         };
@@ -189,6 +196,13 @@ impl<R: Runtime> Eventual<R> {
             }
             StatusRequest::SchemaSummary => {
                 rpc::SchemaSummary::reply(id, &self.divergence.schema_summary().await)
+            }
+            StatusRequest::RecordDisk { author, past_operations } => {
+                // Respond before the caller times out, or it would count this node as unreachable.
+                let deadline = halfway_to::<R>(deadline);
+                let recorded =
+                    self.handshakes.handle_record_disk(author, &past_operations, deadline);
+                rpc::RecordDisk::reply(id, &recorded.await)
             }
             StatusRequest::Status => {
                 reject("this node is in eventual mode: use `eventual_status` instead")

@@ -111,19 +111,18 @@ impl<R: Runtime> Finalizer<R> {
         self.ctx.finalized.notify_waiters();
     }
 
-    /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing
-    /// until all peers have reported which notices their applications acknowledged, to avoid
-    /// duplicates.
+    /// Adds the undelivered revocation notices of removed members and lost disks to this node's
+    /// feed. Adds none until all peers have reported which notices their applications acknowledged,
+    /// to avoid duplicates.
     async fn publish_adopted_notices(&self) -> Result<(), Error> {
         let mut pending_fsync = None;
         self.store.with_protocol(|protocol| {
-            if let Some(log) = self.store.log()
-                && protocol.peers().is_synced_with_all()
-                && !protocol.is_draining()
-            {
-                for lost in protocol.take_lost_disks() {
-                    log.on_lost_disk(&lost, &protocol.members(), protocol.version_vector());
-                }
+            let Some(log) = self.store.log() else { return Ok(()) };
+            for lost in protocol.take_lost_disks() {
+                log.on_lost_disk(&lost, &protocol.members(), protocol.version_vector());
+            }
+
+            if protocol.peers().is_synced_with_all() && !protocol.is_draining() {
                 log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();
                     pending_fsync = Some(fsync_rx);

@@ -339,7 +339,10 @@ impl<R: Runtime> SyncSender<R> {
         })?;
 
         self.ctx.finality_wakeup.notify_one();
-        has_more
+        let has_more = has_more?;
+
+        self.handshakes.ask_to_record_disk(node, peer).await?;
+        Ok(has_more)
     }
 
     /// Clears any record that an earlier run was removed, once a peer counts this node as a member.

@@ -10,6 +10,7 @@ mod faults;
 mod finality;
 mod idle;
 mod merge;
+mod new_disk;
 mod new_node;
 mod notices;
 mod operator;

@@ -719,6 +719,21 @@ fn retired_disk_cannot_retire_its_replacement() {
     assert!(!one.is_retired(22));
 }
 
+/// The old process may still be connected, and the new disk's promises would not cover its writes.
+#[test]
+fn old_disk_is_refused_once_its_replacement_asks_to_join() {
+    let [mut local, mut old] = nodes(100);
+    let late = [accept(&mut old, NOW).unwrap()];
+    let digest = old.next_digest(NOW);
+
+    let new = new_node(ReplicaId { node: 2, incarnation: 1 << 60 }, 2, 100);
+    local.on_handshake(2, PeerHandshake { disk_id: 22, ..handshake_of(&new) }).unwrap();
+    assert_eq!(local.check_sync_sender(&digest, &late), Ok(()));
+
+    assert_eq!(local.on_record_disk_request(new.author(), &[].into()), Ok(22));
+    assert!(local.check_sync_sender(&digest, &late).is_err());
+}
+
 /// The long replay after a partition must not block local writes.
 #[test]
 fn writes_continue_during_background_replay() {

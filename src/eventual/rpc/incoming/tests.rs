@@ -29,6 +29,8 @@ fn required_access_of_well_formed_requests() {
     let status = |request: StatusRequest| message(Kind::Status, &request);
     // A receipt ID has no public constructor, but consists only of integers.
     let receipt_id = codec::read(&mut &[0_u8; 64][..]).unwrap();
+    let record_disk =
+        StatusRequest::RecordDisk { author: Default::default(), past_operations: [].into() };
     for (expected, message) in [
         (READ, message(Kind::ReadAfter, &(Token::default(), Bytes::new()))),
         (READ, receipt(ReceiptRequest::AwaitOutcome { receipt: receipt_id })),
@@ -39,6 +41,7 @@ fn required_access_of_well_formed_requests() {
         (READ, status(StatusRequest::Signatures)),
         (MEMBER, status(StatusRequest::SchemaSummary)),
         (MEMBER, status(StatusRequest::StateHash { index: 1 })),
+        (MEMBER, status(record_disk)),
         (WRITE, message(Kind::ProposeAfter, &(Token::default(), proposal(None)))),
         (WRITE, receipt(write(None))),
         (ADMIN, admin(AdminRequest::Add { node: 1, addr: "a:1".into() })),

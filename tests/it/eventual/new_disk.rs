@@ -1,0 +1,158 @@
+//! Tests that every member records a new disk before it joins, so that no earlier disk can return
+//! with a write that belongs before final ones.
+
+use std::time::Duration;
+
+use sixbells::{Config, Error};
+
+use super::operator::{crash, formed_cluster, once_unreachable, stop_reason, swap_disk};
+use crate::support::{EventualCluster, NodeStorage, PausedRuntime, eventually, sleep_secs};
+
+/// Long enough for a test to act on a node's state before its peers learn of it.
+const LINK_DELAY: Duration = Duration::from_millis(30);
+
+async fn wait_until_joined(cluster: &EventualCluster, id: u64) {
+    eventually("the node joins", || cluster.nodes[&id].status().waits_for.is_none()).await;
+}
+
+/// Lets node 3 accept a write in isolation, and gives it a new disk. As soon as a later write is
+/// final there, the old disk returns.
+async fn assert_old_disk_cannot_reorder_final_write(mut cluster: EventualCluster) {
+    cluster.isolate(3);
+    cluster.pay(3, 50).await.unwrap();
+    sleep_secs(1).await;
+    let funds = cluster.pay(1, 1).await.unwrap();
+
+    let old = swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+    cluster.network.heal();
+    let is_final = || cluster.nodes[&3].read_stable(&()) == Ok(funds);
+    eventually("the later write is final on the new disk", is_final).await;
+
+    cluster.isolate(3);
+    swap_disk(&mut cluster, 3, old).await;
+    sleep_secs(1).await;
+    cluster.network.heal();
+    sleep_secs(3).await;
+    for id in [1, 2] {
+        assert_eq!(cluster.funds(id).await, funds, "node {id}");
+    }
+    let reason = stop_reason(&mut cluster, 3).await;
+    assert!(reason.contains("this data directory is obsolete"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_disk_cannot_reorder_a_write_that_only_its_replacement_has_finalized() {
+    let cluster = formed_cluster(3).await;
+    cluster.network.delay(LINK_DELAY);
+    assert_old_disk_cannot_reorder_final_write(cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn founders_disk_that_is_lost_right_after_it_joins_cannot_return() {
+    let mut cluster = EventualCluster::new(Config::default());
+    cluster.network.delay(LINK_DELAY);
+    cluster.start_all().await;
+    assert_old_disk_cannot_reorder_final_write(cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_that_is_lost_right_after_it_joins_cannot_return() {
+    let mut cluster = formed_cluster(3).await;
+    cluster.network.delay(LINK_DELAY);
+    swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+    wait_until_joined(&cluster, 3).await;
+    assert_old_disk_cannot_reorder_final_write(cluster).await;
+}
+
+/// The members retire a disk only for a process that they have reached at the member's address.
+#[tokio::test(start_paused = true)]
+async fn new_node_that_no_member_can_reach_rejects_writes_and_says_why() {
+    let mut cluster = EventualCluster::new(Config::default());
+    cluster.traffic.blocked.lock().unwrap().extend([(1, 3), (2, 3)]);
+    for id in 1..=3 {
+        cluster.start_node(id).await;
+    }
+
+    let error = cluster.nodes[&3].handle().write(1).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert!(error.to_string().contains("node 1 can reach this node"), "{error}");
+
+    cluster.traffic.blocked.lock().unwrap().clear();
+    assert_eq!(cluster.pay(3, 1).await, Ok(99));
+    cluster.assert_converges_to(99).await;
+}
+
+/// A draining member delivers no further notices, but must still record the lost disk.
+#[tokio::test(start_paused = true)]
+async fn new_disk_joins_while_a_member_drains() {
+    let mut cluster = formed_cluster(3).await;
+    assert!(cluster.nodes[&1].hand_over(Duration::from_secs(5)).await);
+
+    swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+    assert_eq!(cluster.pay(3, 1).await, Ok(98));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_disk_joins_beside_an_older_build() {
+    for older in [1, 3] {
+        let mut cluster = EventualCluster::new(Config::default());
+        *cluster.traffic.older_build.lock().unwrap() = Some(older);
+        cluster.start_all().await;
+        cluster.pay(3, 1).await.unwrap();
+        cluster.converge().await;
+
+        swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+        assert_eq!(cluster.pay(3, 1).await, Ok(98), "node {older} is older");
+        cluster.assert_converges_to(98).await;
+    }
+}
+
+/// The old process is still running elsewhere, and reaches node 2 just before node 2 retires it.
+#[tokio::test(start_paused = true)]
+async fn write_that_arrives_while_the_new_disk_joins_is_in_the_final_order() {
+    let mut cluster = formed_cluster(3).await;
+    cluster.shut_down(3).await;
+    cluster.network.isolate("old", &["n1", "n2", "n3"]);
+    let environment = cluster.environment_at(3, "old");
+    let old = cluster.builder(3).start_eventual_with::<PausedRuntime>(environment).await;
+    cluster.nodes.insert(3, old.unwrap());
+    cluster.pay(3, 50).await.unwrap();
+    let old = cluster.nodes.remove(&3).unwrap();
+    sleep_secs(1).await;
+    cluster.pay(1, 1).await.unwrap();
+
+    // The new disk catches up, but node 2 cannot reach it yet.
+    let links_of_node_2 = [(2, 1), (2, 3)];
+    cluster.traffic.blocked.lock().unwrap().extend(links_of_node_2);
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    sleep_secs(3).await;
+
+    cluster.network.heal();
+    cluster.network.isolate("old", &["n1", "n3"]);
+    let has_old_writes = || {
+        let on_node_2 = cluster.nodes[&2].status().have;
+        old.status().have.iter().all(|(author, count)| on_node_2.get(author) >= Some(count))
+    };
+    eventually("node 2 has the write", has_old_writes).await;
+    drop(old);
+
+    let delays = links_of_node_2.map(|link| (link, Duration::from_millis(300)));
+    cluster.traffic.delays.lock().unwrap().extend(delays);
+    cluster.traffic.blocked.lock().unwrap().clear();
+    cluster.assert_converges_to(48).await;
+}
+
+/// A joining node may vote, so that a member that it waits for can be removed.
+#[tokio::test(start_paused = true)]
+async fn member_that_dies_before_it_records_the_new_disk_can_be_removed() {
+    let mut cluster = formed_cluster(3).await;
+    cluster.traffic.blocked.lock().unwrap().extend([(2, 1), (2, 3)]);
+    swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+    sleep_secs(3).await;
+    crash(&mut cluster, 2);
+    assert_eq!(cluster.nodes[&3].status().waits_for, Some(2));
+
+    once_unreachable(async || cluster.nodes[&1].remove(2).await).await.unwrap();
+    assert_eq!(cluster.pay(3, 1).await, Ok(98));
+}
