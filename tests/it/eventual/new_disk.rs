@@ -156,3 +156,23 @@ async fn member_that_dies_before_it_records_the_new_disk_can_be_removed() {
     once_unreachable(async || cluster.nodes[&1].remove(2).await).await.unwrap();
     assert_eq!(cluster.pay(3, 1).await, Ok(98));
 }
+
+/// Node 4 can call the members, but they list it at another address.
+#[tokio::test(start_paused = true)]
+async fn new_member_at_a_wrong_address_is_diagnosed() {
+    let mut cluster = formed_cluster(3).await;
+    cluster.nodes[&1].add(4, "typo").await.unwrap();
+    cluster.start_node(4).await;
+    cluster.pay(1, 1).await.unwrap();
+    sleep_secs(5).await;
+
+    let error = cluster.nodes[&4].handle().write(1).await.unwrap_err().to_string();
+    assert!(error.contains("node 1 can reach this node"), "{error}");
+    let error = cluster.nodes[&4].add(4, "n4").await.unwrap_err().to_string();
+    assert!(error.contains("Send the request to another member"), "{error}");
+    let why = cluster.nodes[&4].why().await.to_string();
+    assert!(why.contains("node 1 lists node 4 at typo") && !why.contains("bandwidth"), "{why}");
+
+    cluster.nodes[&1].add(4, "n4").await.unwrap();
+    assert_eq!(cluster.pay(4, 1).await, Ok(97));
+}
