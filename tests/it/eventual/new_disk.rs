@@ -176,3 +176,22 @@ async fn new_member_at_a_wrong_address_is_diagnosed() {
     cluster.nodes[&1].add(4, "n4").await.unwrap();
     assert_eq!(cluster.pay(4, 1).await, Ok(97));
 }
+
+/// An empty directory would retire the newer one, and lose its unreplicated writes.
+#[tokio::test(start_paused = true)]
+async fn obsolete_disk_advises_the_newer_one_first() {
+    let mut cluster = formed_cluster(3).await;
+    let old = swap_disk(&mut cluster, 3, NodeStorage::default()).await;
+    wait_until_joined(&cluster, 3).await;
+    cluster.isolate(3);
+    cluster.pay(3, 50).await.unwrap();
+
+    let newer = swap_disk(&mut cluster, 3, old).await;
+    cluster.network.heal();
+    let reason = stop_reason(&mut cluster, 3).await;
+    assert!(reason.contains("restart the node on the newer directory"), "{reason}");
+
+    cluster.storage.insert(3, newer);
+    cluster.start_node(3).await;
+    cluster.assert_converges_to(49).await;
+}
