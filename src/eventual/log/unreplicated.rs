@@ -19,6 +19,7 @@ use crate::{
     encoding::payload,
     error::{Error, StartError},
     machine::StateMachine,
+    status::eventual::ReplicaId,
     storage::{Identity, LogEngine, LogStore, OsDisk, open_log},
     types::time::Time,
 };
@@ -143,16 +144,19 @@ pub fn unreplicated_writes(
 fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
     // The 0 would seed the node's next incarnation (run). It is irrelevant here, because the node
     // does not start.
-    let (_, RecoveredLog { metadata, operations, mut responses, .. }) =
+    let (_, RecoveredLog { metadata, operations, mut responses, previous_incarnation, .. }) =
         recovery::recover(log, node, 0)?;
+    let last_run = ReplicaId { node, incarnation: previous_incarnation };
     let is_replicated = |operation: &Operation| match &metadata.replicated_at_exclusion {
         Some(replicated) => {
             replicated.get(&operation.author).is_some_and(|up_to| operation.sequence <= *up_to)
         }
         // Without the peers' version vector, assume that the peers have the operations whose
-        // position is final, and those that other nodes accepted.
+        // position is final, and those that were accepted on another disk.
         None => {
-            operation.timestamp <= metadata.finality.final_up_to || operation.author.node != node
+            operation.timestamp <= metadata.finality.final_up_to
+                || operation.author.node != node
+                || recovery::are_of_different_disks(operation.author, last_run)
         }
     };
 
@@ -187,6 +191,41 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        encoding::codec,
+        eventual::{log::OperationLogEntry, types::HlcTimestamp},
+        storage::{MemoryLog, Record, ignore_flush_result},
+        types::ids::LogId,
+    };
+
+    /// A new disk gets them from its peers. Resubmitting them would apply them twice.
+    #[test]
+    fn writes_of_an_earlier_disk_are_not_listed() {
+        let (earlier_disk, this_disk) = (1 << 60, 7);
+        let write = |incarnation, command: &[u8]| {
+            let kind = ProposalKind::Keyed { key: command, keys_max: 9 };
+            OperationLogEntry::Operation(Operation {
+                author: ReplicaId { node: 3, incarnation },
+                sequence: 1,
+                timestamp: HlcTimestamp(1),
+                payload: Proposal::new(1, kind, command).bytes().clone(),
+            })
+        };
+        let entries = [
+            OperationLogEntry::Start { incarnation: this_disk },
+            write(earlier_disk, b"old"),
+            write(this_disk, b"new"),
+        ];
+        let records = (0..).zip(&entries).map(|(index, entry)| Record {
+            id: LogId { term: this_disk, index },
+            payload: codec::encode_tagged(entry).into(),
+        });
+        let log = MemoryLog::new();
+        log.append(records.collect(), ignore_flush_result());
+
+        let listed = read_unreplicated(&log, 3).unwrap();
+        assert_eq!(Vec::from_iter(listed.iter().map(|write| &write.command[..])), [b"new"]);
+    }
 
     #[test]
     fn format_utc_handles_leap_days_and_year_end() {
