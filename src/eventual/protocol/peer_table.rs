@@ -112,11 +112,13 @@ impl PeerTable {
             .all(|peer| peer.has_sent_request && peer.closed_timestamp > HlcTimestamp(0))
     }
 
-    /// Returns whether the peers among `nodes` have closed a timestamp since the last membership
-    /// change, which only a node that has joined does.
-    pub(crate) fn have_joined(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        let mut peers = nodes.iter().filter_map(|node| self.by_id.get(node));
-        peers.all(|peer| peer.highest_closed() > HlcTimestamp(0))
+    /// Returns whether a running peer may still be joining, because it has closed no timestamp since
+    /// the last membership change. The `voters` are known to be running.
+    pub(crate) fn has_joining_peer(&self, voters: &BTreeSet<NodeId>) -> bool {
+        self.by_id.iter().any(|(node, peer)| {
+            let is_running = voters.contains(node) || peer.has_sent_request;
+            is_running && peer.highest_closed() == HlcTimestamp(0)
+        })
     }
 
     /// Returns whether a peer has announced that it is leaving.

@@ -38,12 +38,12 @@ async fn node_that_adds_an_absent_member_at_once_can_write_and_remove_it() {
 /// The second addition needs the vote of node 2, which must not be left waiting for node 3.
 #[tokio::test(start_paused = true)]
 async fn addition_lets_its_voters_finish_joining() {
-    for delay_ms in [0, 30] {
+    for (delay_ms, pause_ms) in [(0, 100), (30, 100), (120, 0)] {
         let mut cluster = formed_cluster(1).await;
         cluster.network.delay(Duration::from_millis(delay_ms));
         cluster.nodes[&1].add(2, addr(2)).await.unwrap();
         cluster.start_node(2).await;
-        TokioRuntime::sleep(Duration::from_millis(100)).await;
+        TokioRuntime::sleep(Duration::from_millis(pause_ms)).await;
         cluster.nodes[&1].add(3, addr(3)).await.unwrap();
 
         assert_eq!(cluster.nodes[&2].handle().write(1).await, Ok(Ok(98)), "{delay_ms} ms");
