@@ -129,6 +129,12 @@ impl ProtocolState {
     /// Applies a finality record, which must already be durable.
     pub(crate) fn finalize(&mut self, finality: FinalityRecord) {
         self.finality = finality;
+        // A disk that has returned during the fsync of its retirement must not count as in use.
+        for peer in self.peers.by_id.values_mut() {
+            if self.finality.retired_disk_ids.contains(&peer.disk_id) {
+                peer.reset_closed_timestamp();
+            }
+        }
         self.tentative.finalize_up_to(self.finality.final_up_to);
         self.fold_history();
     }

@@ -3,10 +3,15 @@
 
 use std::time::Duration;
 
-use sixbells::{Config, Error};
+use sixbells::{
+    Config, Error, EventualNode,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
-use super::operator::{crash, formed_cluster, once_unreachable, stop_reason, swap_disk};
-use crate::support::{EventualCluster, NodeStorage, PausedRuntime, eventually, sleep_secs};
+use super::operator::{crash, formed_cluster, once_unreachable, sleep_ms, stop_reason, swap_disk};
+use crate::support::{
+    Account, EventualCluster, NodeStorage, PausedRuntime, eventually, sleep_secs,
+};
 
 /// Long enough for a test to act on a node's state before its peers learn of it.
 const LINK_DELAY: Duration = Duration::from_millis(30);
@@ -107,40 +112,81 @@ async fn new_disk_joins_beside_an_older_build() {
     }
 }
 
-/// The old process is still running elsewhere, and reaches node 2 just before node 2 retires it.
-#[tokio::test(start_paused = true)]
-async fn write_that_arrives_while_the_new_disk_joins_is_in_the_final_order() {
-    let mut cluster = formed_cluster(3).await;
+fn block_only(cluster: &EventualCluster, links: &[(u64, u64)]) {
+    *cluster.traffic.blocked.lock().unwrap() = links.iter().copied().collect();
+}
+
+/// Moves the process of node 3 to the isolated address "old", where it accepts a write of 50. Node 1
+/// then accepts a write of 1. Returns the process.
+async fn cut_off_old_process(cluster: &mut EventualCluster) -> EventualNode<Account> {
     cluster.shut_down(3).await;
-    cluster.network.isolate("old", &["n1", "n2", "n3"]);
+    cluster.network.isolate("old", &["n1", "n2", "n3", "n4"]);
     let environment = cluster.environment_at(3, "old");
     let old = cluster.builder(3).start_eventual_with::<PausedRuntime>(environment).await;
     cluster.nodes.insert(3, old.unwrap());
     cluster.pay(3, 50).await.unwrap();
-    let old = cluster.nodes.remove(&3).unwrap();
     sleep_secs(1).await;
     cluster.pay(1, 1).await.unwrap();
+    cluster.nodes.remove(&3).unwrap()
+}
+
+/// Lets the `old` process reach only node 2, until its write is on the node `holder`.
+async fn deliver_late_write(cluster: &EventualCluster, old: EventualNode<Account>, holder: u64) {
+    cluster.network.heal();
+    cluster.network.isolate("old", &["n1", "n3", "n4"]);
+    let has_write = || {
+        let have = cluster.nodes[&holder].status().have;
+        old.status().have.iter().all(|(author, count)| have.get(author) >= Some(count))
+    };
+    eventually("the write arrives", has_write).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_arrives_while_the_new_disk_joins_is_in_the_final_order() {
+    let mut cluster = formed_cluster(3).await;
+    let old = cut_off_old_process(&mut cluster).await;
 
     // The new disk catches up, but node 2 cannot reach it yet.
     let links_of_node_2 = [(2, 1), (2, 3)];
-    cluster.traffic.blocked.lock().unwrap().extend(links_of_node_2);
+    block_only(&cluster, &links_of_node_2);
     cluster.storage.insert(3, NodeStorage::default());
     cluster.start_node(3).await;
     sleep_secs(3).await;
-
-    cluster.network.heal();
-    cluster.network.isolate("old", &["n1", "n3"]);
-    let has_old_writes = || {
-        let on_node_2 = cluster.nodes[&2].status().have;
-        old.status().have.iter().all(|(author, count)| on_node_2.get(author) >= Some(count))
-    };
-    eventually("node 2 has the write", has_old_writes).await;
-    drop(old);
+    deliver_late_write(&cluster, old, 2).await;
 
     let delays = links_of_node_2.map(|link| (link, Duration::from_millis(300)));
     cluster.traffic.delays.lock().unwrap().extend(delays);
-    cluster.traffic.blocked.lock().unwrap().clear();
+    block_only(&cluster, &[]);
     cluster.assert_converges_to(48).await;
+}
+
+/// Otherwise the old disk would keep accepting writes, and lose some at its next handshake.
+#[tokio::test(start_paused = true)]
+async fn disk_that_returns_during_the_fsync_of_its_retirement_stops_at_once() {
+    for return_after_ms in (400..=700).step_by(100) {
+        let mut cluster = formed_cluster(2).await;
+        let log = cluster.storage[&1].log.clone();
+        TokioRuntime::spawn(async move {
+            loop {
+                log.pause();
+                eventually("an fsync starts", || log.waiting() > 0).await;
+                sleep_ms(200).await;
+                log.resume();
+            }
+        });
+
+        let old = swap_disk(&mut cluster, 2, NodeStorage::default()).await;
+        sleep_ms(return_after_ms).await;
+        swap_disk(&mut cluster, 2, old).await;
+        sleep_secs(3).await;
+        let fault = cluster.nodes[&2].status().fault;
+
+        cluster.isolate(2);
+        sleep_secs(1).await;
+        cluster.network.heal();
+        sleep_secs(2).await;
+        assert_eq!(cluster.nodes[&2].status().fault, fault, "after {return_after_ms} ms");
+    }
 }
 
 /// A joining node may vote, so that a member that it waits for can be removed.
