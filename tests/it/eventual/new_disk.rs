@@ -160,6 +160,26 @@ async fn write_that_arrives_while_the_new_disk_joins_is_in_the_final_order() {
     cluster.assert_converges_to(48).await;
 }
 
+/// Node 4 gets the write after it has recorded the new disk, and node 2 then forgets the write.
+#[tokio::test(start_paused = true)]
+async fn late_write_is_in_the_final_order_if_the_member_that_passed_it_on_is_wiped() {
+    let mut cluster = formed_cluster(4).await;
+    let old = cut_off_old_process(&mut cluster).await;
+    block_only(&cluster, &[(2, 1), (2, 3), (2, 4)]);
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    sleep_secs(3).await;
+
+    block_only(&cluster, &[(1, 2), (1, 3), (1, 4), (2, 1), (2, 3), (4, 1), (4, 3)]);
+    deliver_late_write(&cluster, old, 4).await;
+    block_only(&cluster, &[(1, 2), (1, 3), (1, 4), (4, 1), (4, 2), (4, 3)]);
+    swap_disk(&mut cluster, 2, NodeStorage::default()).await;
+    sleep_secs(5).await;
+
+    block_only(&cluster, &[]);
+    cluster.assert_converges_to(48).await;
+}
+
 /// Otherwise the old disk would keep accepting writes, and lose some at its next handshake.
 #[tokio::test(start_paused = true)]
 async fn disk_that_returns_during_the_fsync_of_its_retirement_stops_at_once() {
