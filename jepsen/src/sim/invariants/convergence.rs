@@ -11,14 +11,20 @@ use crate::{
 };
 
 /// Eventual mode: returns the final command order and each member's state, provided that all
-/// members have the same operations and none is tentative.
+/// members have joined, and have the same operations, of which none is tentative.
 pub(crate) async fn eventual_members<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Option<(Vec<u64>, Vec<Replica>)> {
     let statuses = || {
         let nodes = cluster.active_nodes().into_iter();
         let statuses: Option<Vec<_>> = nodes.map(|node| cluster.eventual_status(node)).collect();
-        let progress: Vec<_> = statuses?.into_iter().map(|s| (s.tentative, s.have)).collect();
+        let statuses = statuses?;
+        // A new node catches up before it joins, and would accept no write if it were isolated now.
+        if statuses.iter().any(|status| status.waits_for.is_some()) {
+            return None;
+        }
+
+        let progress: Vec<_> = statuses.into_iter().map(|s| (s.tentative, s.have)).collect();
         let (_, first) = progress.first()?.clone();
         progress.iter().all(|(tentative, have)| *tentative == 0 && *have == first).then_some(first)
     };
