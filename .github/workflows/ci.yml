@@ -69,7 +69,7 @@ jobs:
           pipx install kubernetes-validate
           promtool --version
       - name: Pull the base images for the Compose procedures
-        run: docker pull rust:1.100-slim-trixie && docker pull debian:trixie-slim
+        run: docker pull rust:1.100.1-slim-trixie && docker pull debian:trixie-slim
       - run: bash .ci/long
       - if: failure()
         uses: actions/upload-artifact@v7

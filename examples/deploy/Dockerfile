@@ -2,7 +2,7 @@
 #   docker build -f examples/deploy/Dockerfile -t bank .
 
 # Both images must have the same Debian release, so that the glibc versions match.
-ARG BUILD_IMAGE=rust:1.100-slim-trixie
+ARG BUILD_IMAGE=rust:1.100.1-slim-trixie
 ARG RUNTIME_IMAGE=debian:trixie-slim
 
 FROM $BUILD_IMAGE AS build

@@ -525,8 +525,6 @@ impl From<Corruption> for io::Error {
 /// Creates the error for a shed request, and counts it under the metric label `reason`.
 pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error {
     metric::OVERLOADED.add_labelled(&[("reason", reason)], 1);
-    // The deprecated alias of the metric above.
-    metric::SHED.add_labelled(&[("reason", reason)], 1);
     Error::Overloaded(text.into())
 }
 

@@ -2,13 +2,10 @@
 //!
 //! Each metric is a static, used as in `PROPOSALS.add(1)`. An update goes to the built-in registry,
 //! which is rendered for Prometheus, and to any recorder that the application has installed
-//! for `metrics` 0.24 or 0.25. Supporting only one version would silently lose all metrics in
-//! applications that use the other.
+//! for the `metrics` crate.
 //!
 //! The registry is shared by the whole process. A gauge that describes one node is therefore set
 //! through that node's [`NodeMetrics`], which renders its own value in place of the shared one.
-//!
-//! `metrics_next` is this crate's name for `metrics` 0.25.
 //!
 //! Labels must have low cardinality: reasons, RPC kinds or members, never keys or requests. An
 //! update costs a few atomic operations, and takes no lock unless it has labels.
@@ -71,8 +68,7 @@ type Labels<'a> = &'a [(&'static str, &'a str)];
 /// The current value of a metric for one set of labels.
 struct Series {
     labels: Vec<(&'static str, String)>,
-    key_v24: metrics::Key,
-    key_v25: metrics_next::Key,
+    key: metrics::Key,
     /// A counter's value, a histogram's sum, or a gauge's `f64` bits plus one. The bits of 0.0 are
     /// all zero, so adding one leaves 0 free to mean "never set".
     value: AtomicU64,
@@ -80,17 +76,14 @@ struct Series {
     buckets: [AtomicU64; BUCKETS + 1],
 }
 
-const METADATA_V24: metrics::Metadata<'_> =
+const METADATA: metrics::Metadata<'_> =
     metrics::Metadata::new("sixbells", metrics::Level::INFO, Some("sixbells"));
-const METADATA_V25: metrics_next::Metadata<'_> =
-    metrics_next::Metadata::new("sixbells", metrics_next::Level::INFO, Some("sixbells"));
 
 impl Series {
     const fn unlabelled(name: &'static str) -> Self {
         Self {
             labels: Vec::new(),
-            key_v24: metrics::Key::from_static_name(name),
-            key_v25: metrics_next::Key::from_static_name(name),
+            key: metrics::Key::from_static_name(name),
             value: AtomicU64::new(0),
             buckets: [const { AtomicU64::new(0) }; BUCKETS + 1],
         }
@@ -99,13 +92,10 @@ impl Series {
     fn labelled(name: &'static str, labels: Labels<'_>) -> Self {
         let owned = labels.iter().map(|(label, value)| (*label, (*value).to_owned()));
         let owned: Vec<_> = owned.collect();
-        let labels_v24 =
+        let key_labels =
             owned.iter().map(|(label, value)| metrics::Label::new(*label, value.clone()));
-        let labels_v25 =
-            owned.iter().map(|(label, value)| metrics_next::Label::new(*label, value.clone()));
         Self {
-            key_v24: metrics::Key::from_parts(name, labels_v24.collect::<Vec<_>>()),
-            key_v25: metrics_next::Key::from_parts(name, labels_v25.collect::<Vec<_>>()),
+            key: metrics::Key::from_parts(name, key_labels.collect::<Vec<_>>()),
             labels: owned,
             ..Self::unlabelled(name)
         }
@@ -118,28 +108,19 @@ impl Series {
 
     fn add(&self, count: u64) {
         self.value.fetch_add(count, Relaxed);
-        metrics::with_recorder(|r| {
-            r.register_counter(&self.key_v24, &METADATA_V24).increment(count);
-        });
-        metrics_next::with_recorder(|r| {
-            r.register_counter(&self.key_v25, &METADATA_V25).increment(count);
-        });
+        metrics::with_recorder(|r| r.register_counter(&self.key, &METADATA).increment(count));
     }
 
     fn set(&self, value: f64) {
         self.value.store(value.to_bits().wrapping_add(1), Relaxed);
-        metrics::with_recorder(|r| r.register_gauge(&self.key_v24, &METADATA_V24).set(value));
-        metrics_next::with_recorder(|r| r.register_gauge(&self.key_v25, &METADATA_V25).set(value));
+        metrics::with_recorder(|r| r.register_gauge(&self.key, &METADATA).set(value));
     }
 
     fn adjust(&self, delta: f64) {
         let add_delta =
             |value| (decode_gauge(value).unwrap_or(0.0) + delta).to_bits().wrapping_add(1);
         self.value.update(Relaxed, Relaxed, add_delta);
-        metrics::with_recorder(|r| r.register_gauge(&self.key_v24, &METADATA_V24).increment(delta));
-        metrics_next::with_recorder(|r| {
-            r.register_gauge(&self.key_v25, &METADATA_V25).increment(delta);
-        });
+        metrics::with_recorder(|r| r.register_gauge(&self.key, &METADATA).increment(delta));
     }
 
     #[expect(
@@ -151,12 +132,7 @@ impl Series {
         let (bounds, sum_scale) = histogram_scale(kind);
         self.buckets[bounds.partition_point(|bound| *bound < value)].fetch_add(1, Relaxed);
         self.value.fetch_add((value * sum_scale) as u64, Relaxed);
-        metrics::with_recorder(|r| {
-            r.register_histogram(&self.key_v24, &METADATA_V24).record(value);
-        });
-        metrics_next::with_recorder(|r| {
-            r.register_histogram(&self.key_v25, &METADATA_V25).record(value);
-        });
+        metrics::with_recorder(|r| r.register_histogram(&self.key, &METADATA).record(value));
     }
 
     #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
@@ -305,24 +281,19 @@ impl Metric {
         labelled.iter().try_for_each(|series| series.render(self.kind, name, out))
     }
 
-    /// Registers the help text with the application's recorders.
+    /// Registers the help text with the application's recorder.
     fn describe(&self) {
-        let name_v24 = self.name.into();
-        let name_v25 = self.name.into();
-        let help_v24 = self.help.into();
-        let help_v25 = self.help.into();
+        let name = self.name.into();
+        let help = self.help.into();
         match self.kind {
             MetricKind::Counter => {
-                metrics::with_recorder(|r| r.describe_counter(name_v24, None, help_v24));
-                metrics_next::with_recorder(|r| r.describe_counter(name_v25, None, help_v25));
+                metrics::with_recorder(|r| r.describe_counter(name, None, help));
             }
             MetricKind::Gauge | MetricKind::NodeGauge => {
-                metrics::with_recorder(|r| r.describe_gauge(name_v24, None, help_v24));
-                metrics_next::with_recorder(|r| r.describe_gauge(name_v25, None, help_v25));
+                metrics::with_recorder(|r| r.describe_gauge(name, None, help));
             }
             MetricKind::Seconds | MetricKind::Numbers => {
-                metrics::with_recorder(|r| r.describe_histogram(name_v24, None, help_v24));
-                metrics_next::with_recorder(|r| r.describe_histogram(name_v25, None, help_v25));
+                metrics::with_recorder(|r| r.describe_histogram(name, None, help));
             }
         }
     }
@@ -359,7 +330,6 @@ table! {
     COMMIT_DURATION Seconds "sixbells_raft_commit_duration_seconds" "Latency from proposing a command to applying it";
     DEDUP_HITS Counter "sixbells_session_dedup_hits_total" "Retries that were deduplicated and received the original response";
     OVERLOADED Counter "sixbells_overloaded_total" "Requests rejected with Overloaded, by reason";
-    SHED Counter "sixbells_shed_total" "Deprecated alias of sixbells_overloaded_total";
     IN_FLIGHT NodeGauge "sixbells_requests_in_flight" "Requests currently in flight on this node";
     LOG_BYTES Counter "sixbells_log_bytes_total" "Bytes written to the log";
     LOG_SYNCS Counter "sixbells_log_syncs_total" "Number of log fsyncs";
@@ -419,7 +389,7 @@ pub(crate) fn describe() {
 /// The values of one gauge, by their `peer` label if they have one.
 type PeerValues = BTreeMap<Option<u64>, f64>;
 
-/// The gauges of one node, by name. Updates also reach the application's recorders.
+/// The gauges of one node, by name. Updates also reach the application's recorder.
 #[derive(Debug)]
 pub(crate) struct NodeMetrics(Mutex<BTreeMap<&'static str, PeerValues>>);
 
@@ -509,24 +479,17 @@ mod tests {
         }
     }
 
-    /// An application installs a recorder for only one `metrics` version, and either must work.
     #[test]
-    fn recorders_of_both_versions_get_every_value() {
-        use metrics_exporter_next::PrometheusBuilder as Newer;
-        use metrics_exporter_prometheus::PrometheusBuilder as Older;
-
-        let (older, newer) = (Older::new().build_recorder(), Newer::new().build_recorder());
-        metrics::with_local_recorder(&older, || {
-            metrics_next::with_local_recorder(&newer, || {
-                on_node_start();
-                LOG_CUT_TAILS.add(7);
-                RPC_ERRORS.add_labelled(&[("kind", "timeout")], 3);
-            });
+    fn the_recorder_of_the_application_gets_every_value() {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, || {
+            on_node_start();
+            LOG_CUT_TAILS.add(7);
+            RPC_ERRORS.add_labelled(&[("kind", "timeout")], 3);
         });
-        for text in [older.handle().render(), newer.handle().render()] {
-            assert!(text.contains("sixbells_command_panics_total 0"), "{text}");
-            assert!(text.contains("sixbells_log_cut_tails_total 7"), "{text}");
-            assert!(text.contains("sixbells_rpc_errors_total{kind=\"timeout\"} 3"), "{text}");
-        }
+        let text = recorder.handle().render();
+        assert!(text.contains("sixbells_command_panics_total 0"), "{text}");
+        assert!(text.contains("sixbells_log_cut_tails_total 7"), "{text}");
+        assert!(text.contains("sixbells_rpc_errors_total{kind=\"timeout\"} 3"), "{text}");
     }
 }
