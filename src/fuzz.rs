@@ -85,7 +85,6 @@ pub const DECODERS: &[Decoder] = &[
         crate::storage::fuzz::metadata_file_seeds,
     ),
     decoder("frames", fuzz_frames, frame_seeds),
-    decoder("http", crate::node::admin::fuzz::fuzz_http, crate::node::admin::fuzz::http_seeds),
     decoder("messages", fuzz_messages, message_seeds),
     decoder("paxos", crate::eventual::fuzz::fuzz_paxos, crate::eventual::fuzz::paxos_seeds),
     decoder("records", crate::storage::fuzz::fuzz_log, crate::storage::fuzz::log_seeds),

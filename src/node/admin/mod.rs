@@ -16,8 +16,6 @@
 //! prevent DNS rebinding, all paths except probes and metrics reject a `Host` header that is not in
 //! [`AllowedHosts`] or the membership.
 
-#[cfg(any(test, feature = "plant"))]
-pub(crate) mod fuzz;
 mod http;
 
 use std::{
@@ -88,7 +86,7 @@ impl AllowedHosts {
 
 /// Normalizes a host name: lowercase, without a trailing dot.
 fn normalize_host(name: &str) -> String {
-    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+    name.trim_suffix('.').to_ascii_lowercase()
 }
 
 /// Binds the listener. Startup does this early, so that it fails before changing anything on disk.
@@ -159,8 +157,7 @@ async fn accept_loop(listener: TcpListener, hosts: Arc<AllowedHosts>, node: Weak
         let node = node.clone();
         let hosts = hosts.clone();
         connections.push_back(spawn_joinable::<TokioRuntime, _>(async move {
-            let served =
-                http::serve(stream, async |request| handle_request(&node, &hosts, request).await);
+            let served = http::serve(stream, |request| handle_request(&node, &hosts, request));
             // A slow or disconnected client simply gets no response.
             let _ = TokioRuntime::timeout(REQUEST_TIMEOUT, served).await;
         }));
@@ -188,7 +185,7 @@ async fn read_blocking<T: Send + 'static>(
 async fn handle_request(
     node: &Weak<dyn AdminSource>,
     hosts: &AllowedHosts,
-    HttpRequest { path, query, host }: HttpRequest<'_>,
+    HttpRequest { path, query, host }: HttpRequest,
 ) -> HttpResponse {
     let Some(node) = &node.upgrade() else {
         return HttpResponse::text(503, "The node was shut down.\n".into());
@@ -201,7 +198,9 @@ async fn handle_request(
 
     let is_allowed =
         |host| hosts.allows(host) || AllowedHosts::new(&node.member_addrs()).allows(host);
-    if !matches!(path, "/livez" | "/readyz" | "/metrics") && !host.is_none_or(is_allowed) {
+    if !matches!(path.as_str(), "/livez" | "/readyz" | "/metrics")
+        && !host.as_deref().is_none_or(is_allowed)
+    {
         return HttpResponse::text(
             421,
             "Unknown host name; the request was rejected to prevent DNS rebinding. Use the node's \
@@ -210,7 +209,9 @@ async fn handle_request(
         );
     }
 
-    match path {
+    // Many clients cannot send a parameter without a value, and write `json=` or `json=1`.
+    let wants_json = query == "json" || query.starts_with("json=");
+    match path.as_str() {
         "/" => HttpResponse::new(200, "text/html; charset=utf-8", include_str!("page.html").into()),
         "/page.css" => {
             HttpResponse::new(200, "text/css; charset=utf-8", include_str!("page.css").into())
@@ -230,9 +231,9 @@ async fn handle_request(
         "/status" => read_blocking(node, |node| node.status_json())
             .await
             .map_or_else(panicked, HttpResponse::json),
-        "/why" if query == "json" => HttpResponse::json(to_json(&node.diagnose().await)),
+        "/why" if wants_json => HttpResponse::json(to_json(&node.diagnose().await)),
         "/why" => HttpResponse::text(200, node.diagnose().await.to_string()),
-        "/trace" => match trace_context::parse_request_id(query) {
+        "/trace" => match trace_context::parse_request_id(&query) {
             None => HttpResponse::text(
                 400,
                 "Missing or invalid request ID. Example: /trace?4bf92f3577b34da6a3ce929d0e0e4736\n"

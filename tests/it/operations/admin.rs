@@ -1,8 +1,8 @@
 //! Tests the admin HTTP server and `AdminClient`: health checks, metrics, diagnosis and tracing.
 
 use std::{
-    io::{Read, Write},
-    net::TcpStream,
+    io::{self, Write},
+    net::{Shutdown, TcpStream},
 };
 
 use sixbells::{AdminClient, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace};
@@ -47,13 +47,17 @@ pub(crate) fn get(http: &str, path: &str) -> (u16, String, String) {
 
 /// Like `get`, but sends `host` in the `Host` header.
 fn get_with_host(http: &str, host: &str, path: &str) -> (u16, String, String) {
-    let mut stream = TcpStream::connect(http).unwrap();
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
+    let response = send(http, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, head.to_owned(), body.to_owned())
+}
+
+/// Sends `request` as it is, and returns all that arrives until the server closes the connection.
+fn send(http: &str, request: &str) -> String {
+    let mut stream = TcpStream::connect(http).unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
+    io::read_to_string(stream).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,6 +93,8 @@ async fn serves_health_checks_metrics_and_status_page() {
     for (host, path, expected) in [
         ("evil.example", "/status", 421),
         ("evil.example:9001", "/", 421),
+        ("évil example", "/status", 421),
+        ("localhost", "http://evil.example/status", 421),
         ("evil.example", "/metrics", 200),
         ("bank.example", "/status", 200),
         ("LOCALHOST:9001", "/", 200),
@@ -102,18 +108,44 @@ async fn serves_health_checks_metrics_and_status_page() {
     // POSTs and malformed requests are rejected, and do not block the next caller.
     for (request, expected) in [
         ("POST / HTTP/1.1\r\n\r\n", "405 Method Not Allowed\r\nAllow: GET, HEAD\r\n"),
-        ("\r\n\r\n", "400"),
-        (&"x".repeat(20_000), "4"),
+        ("\0\0\0\x10", "400"),
+        (&format!("GET / HTTP/1.1\r\nCookie: {}\r\n\r\n", "x".repeat(20_000)), "431"),
     ] {
-        let mut stream = TcpStream::connect(&server.http).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
+        let response = send(&server.http, request);
         assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{response}");
     }
 
     server.node.shutdown().await;
     assert!(TcpStream::connect(&server.http).is_err(), "shutdown releases the admin port");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepts_every_legal_form_of_a_request() {
+    let dir = TempDir::new().unwrap();
+    let AdminNode { node, http, .. } = start(&dir, 1).await.remove(0);
+
+    for request in [
+        "GET http://localhost/status HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        "\r\nGET /status HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        "GET /status HTTP/1.1\nHost: localhost\n\n",
+        "GET /why?json= HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        "GET /why?json=1 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ] {
+        let response = send(&http, request);
+        for expected in ["HTTP/1.1 200 OK\r\n", "\r\nDate: ", "Content-Type: application/json"] {
+            assert!(response.contains(expected), "{request:?}: {response}");
+        }
+    }
+
+    let head = send(&http, "HEAD / HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let length = format!("Content-Length: {}\r\n", get(&http, "/").2.len());
+    assert!(head.contains(&length) && head.ends_with("\r\n\r\n"), "{head}");
+
+    let mut half_closed = TcpStream::connect(&http).unwrap();
+    half_closed.write_all(b"GET /status HTTP/1.0\r\n\r\n").unwrap();
+    half_closed.shutdown(Shutdown::Write).unwrap();
+    assert!(io::read_to_string(half_closed).unwrap().contains(" 200 OK\r\n"));
+    node.shutdown().await;
 }
 
 /// In eventual mode, the host allow-list includes members that were added after startup.
