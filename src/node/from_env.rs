@@ -6,7 +6,12 @@
 use std::{ffi::OsString, fmt::Display, path::PathBuf, time::Duration};
 
 use super::{Node, builder::Builder};
-use crate::{config::address, error::StartError, machine::StateMachine, types::ids::NodeId};
+use crate::{
+    config::address,
+    error::StartError,
+    machine::StateMachine,
+    types::{ids::NodeId, text::parse_duration},
+};
 
 const PREFIX: &str = "SIXBELLS_";
 
@@ -235,17 +240,7 @@ impl Variable {
     }
 
     fn parse_duration(self, text: &str) -> Result<Duration, StartError> {
-        let number = text.trim_end_matches(char::is_alphabetic);
-        let unit = text[number.len()..].to_ascii_lowercase();
-        let seconds = match (number.trim().parse::<u32>().map(u64::from), unit.as_str()) {
-            (Ok(0), "") => 0,
-            (Ok(count), "s") => count,
-            (Ok(count), "m" | "min") => count * 60,
-            (Ok(count), "h") => count * 3_600,
-            (Ok(count), "d") => count * 86_400,
-            _ => return Err(self.error(format!("{text:?} is not a duration"))),
-        };
-        Ok(Duration::from_secs(seconds))
+        parse_duration(text).ok_or_else(|| self.error(format!("{text:?} is not a duration")))
     }
 
     fn parse_address(self, addr: &str) -> Result<String, StartError> {

@@ -31,21 +31,22 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Parses a duration such as `30s`, `1m30s` or `0`, in either case.
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+    // humantime panics on a sum of exactly 2^64 seconds, which takes a longer text than this.
+    const BYTES_MAX: usize = 20;
+    // humantime would read `10M` as ten months.
+    let text = text.trim().to_ascii_lowercase();
+    if text.len() > BYTES_MAX {
+        return None;
+    }
+    humantime::parse_duration(&text).ok()
+}
+
 /// Parses the limit of a waiting command, such as `30s`.
 pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("{text:?} is not a duration; write it like 500ms, 30s, 2m or 1h");
-    let lowercase = text.trim().to_ascii_lowercase();
-    let number = lowercase.trim_end_matches(char::is_alphabetic);
-    let unit_secs = match &lowercase[number.len()..] {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" | "min" => 60.0,
-        "h" => 3_600.0,
-        "" if number == "0" => 0.0,
-        _ => return Err(invalid()),
-    };
-    let count: f64 = number.trim().parse().map_err(|_unparsed| invalid())?;
-    Duration::try_from_secs_f64(count * unit_secs).map_err(|_out_of_range| invalid())
+    parse_duration(text)
+        .ok_or_else(|| format!("{text:?} is not a duration; write it like 500ms, 30s, 2m or 1h"))
 }
 
 /// Like [`parse_wait`], for a caller that gives up at the limit.
@@ -60,4 +61,27 @@ pub(crate) fn parse_turn(text: &str) -> Result<Duration, String> {
 /// Formats an optional value, or returns "none" if it is absent.
 pub(crate) fn format_optional(value: Option<impl Display>) -> String {
     value.map_or_else(|| "none".into(), |value| value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_need_a_unit_in_either_case() {
+        for (text, ms) in [
+            ("0", 0),
+            ("500ms", 500),
+            (" 1.5 s", 1_500),
+            ("1m30s", 90_000),
+            ("2min", 120_000),
+            ("10M", 600_000),
+            ("1d", 86_400_000),
+        ] {
+            assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "30", "-1s", "soon", "999999999999y", "18446744073709551615s1000ms"] {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
 }

@@ -42,30 +42,11 @@ impl Time {
 }
 
 impl fmt::Display for Time {
-    /// Formats the time as RFC 3339, in UTC.
+    /// Formats the time as RFC 3339, in UTC. That format ends with the year 9999, so a later time
+    /// appears as the last millisecond of that year.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.0 / 1_000;
-        let ms = self.0 % 1_000;
-        let hour = seconds / 3_600 % 24;
-        let minute = seconds / 60 % 60;
-        let second = seconds % 60;
-
-        // This is Howard Hinnant's `civil_from_days` algorithm. It counts days from 1 March of year
-        // 0, which is 719,468 days before the epoch, so that a leap day is the last day of its
-        // year. A 400-year era has 146,097 days.
-        let days = seconds / 86_400 + 719_468;
-        let era = days / 146_097;
-        let days = days % 146_097;
-        // Discount the leap days: every 4 years, except every 100, but including every 400.
-        let year = (days - days / 1_460 + days / 36_524 - days / 146_096) / 365;
-        let days = days - (365 * year + year / 4 - year / 100);
-        // Months count from March (0), and their lengths repeat every 5 months (153 days).
-        let month = (5 * days + 2) / 153;
-        let day = days - (153 * month + 2) / 5 + 1;
-        let year = 400 * era + year + u64::from(month >= 10);
-        let month = (month + 2) % 12 + 1;
-
-        write!(f, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+        const END_OF_9999: Time = Time(253_402_300_799_999);
+        write!(f, "{}", humantime::format_rfc3339_millis(END_OF_9999.min(*self).into()))
     }
 }
 
@@ -114,5 +95,16 @@ impl From<SystemTime> for Time {
     /// Rounds down to a millisecond. A time before the Unix epoch becomes the epoch.
     fn from(time: SystemTime) -> Self {
         Time(time.duration_since(UNIX_EPOCH).map_or(0, millis))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_and_the_last_time_can_be_formatted() {
+        assert_eq!(Time(0).to_string(), "1970-01-01T00:00:00.000Z");
+        assert_eq!(Time(u64::MAX).to_string(), "9999-12-31T23:59:59.999Z");
     }
 }
