@@ -72,10 +72,7 @@ impl fmt::Debug for UnreplicatedWrite {
 
 /// Decodes a command or response as JSON without knowing its type, falling back to hexadecimal.
 fn to_json(bytes: &[u8]) -> serde_json::Value {
-    payload::read(bytes).unwrap_or_else(|_| {
-        let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
-        serde_json::Value::String(digits.collect())
-    })
+    payload::read(bytes).unwrap_or_else(|_| hex::encode(bytes).into())
 }
 
 /// Formats a time in UTC, as in `2026-12-22 10:33:05`.

@@ -28,7 +28,6 @@ use tokio_rustls::rustls::{
 use super::{
     access::AccessList,
     errors::{self, TlsConfigError, TrustModel},
-    secret::encode_hex,
     validity::Validity,
 };
 use crate::{
@@ -61,7 +60,7 @@ pub(super) struct Fingerprints {
 
 /// Returns the fingerprint of a CA's public key.
 pub(super) fn fingerprint(public: &[u8]) -> String {
-    encode_hex(&digest(&SHA256, public).as_ref()[..4])
+    hex::encode(&digest(&SHA256, public).as_ref()[..4])
 }
 
 /// An endpoint's own certificate, and the CAs that it trusts.

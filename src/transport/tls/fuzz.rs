@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 
 use super::{Secret, files, secret};
@@ -42,19 +43,5 @@ pub(crate) fn pem_corpus() -> Vec<Vec<u8>> {
 
 /// Encodes one PEM section.
 pub(super) fn to_pem(label: &str, der: &[u8]) -> String {
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", base64(der))
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let bits = chunk.iter().fold(0, |bits, byte| bits << 8 | u32::from(*byte));
-        let bits = bits << (8 * (3 - chunk.len()));
-        for index in 0..4 {
-            let digit = bits >> (18 - 6 * index) & 63;
-            text.push(if index <= chunk.len() { DIGITS[digit as usize] as char } else { '=' });
-        }
-    }
-    text
+    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
 }

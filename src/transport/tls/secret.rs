@@ -16,10 +16,9 @@
 //! and can use it to guess a weak secret offline.
 
 use std::{
-    fmt::{self, Write},
-    fs,
+    fmt, fs,
     path::{Path, PathBuf},
-    str::{self, FromStr},
+    str::FromStr,
 };
 
 use aws_lc_rs::rand;
@@ -86,7 +85,7 @@ impl Secret {
         parse_lines(&bytes)
             .map_err(|reason| StartError::Config(format!("secret {}: {reason}", path.display())))?;
         super::files::warn_if_world_accessible(path);
-        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let text = String::from_utf8_lossy_owned(bytes);
         Ok(Self { text, file: Some(absolute_path(path.to_owned())) })
     }
 
@@ -95,7 +94,7 @@ impl Secret {
         let mut bytes = [0; BYTES_MIN];
         // The operating system's random source does not fail after boot.
         rand::fill(&mut bytes).expect("the system has random numbers");
-        Self { text: encode_hex(&bytes), file: None }
+        Self { text: hex::encode(bytes), file: None }
     }
 
     /// Returns the secret as text. Store it in a file that only the service can read.
@@ -119,7 +118,7 @@ impl Secret {
                     let seed = authority::derive_seed(&secret, CaRole::Client(rights))?;
                     let member_ca_key =
                         authority::public_key(&authority::derive_seed(&secret, CaRole::Member)?)?;
-                    Ok(format!("{name}:{}{}", encode_hex(&seed), encode_hex(&member_ca_key)))
+                    Ok(format!("{name}:{}{}", hex::encode(seed), hex::encode(member_ca_key)))
                 }
                 SecretLine::Client(..) => Err(
                     "cannot derive a credential from another credential; use the cluster secret"
@@ -236,7 +235,8 @@ fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
 fn parse_line(line: &str) -> Result<SecretLine, String> {
     if let Some((name, digits)) = line.split_once(':') {
         let rights = RIGHTS_NAMES.iter().find(|(known, _)| *known == name.trim());
-        let bytes = decode_hex(digits.trim()).and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
+        let bytes =
+            hex::decode(digits.trim()).ok().and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
         let (Some((_, rights)), Some(bytes)) = (rights, bytes) else {
             return Err("invalid credential: expected read:, write: or administer: followed by \
                                     128 hexadecimal digits"
@@ -252,7 +252,8 @@ fn parse_line(line: &str) -> Result<SecretLine, String> {
             *member_ca_key.ok_or(missing)?,
         ));
     }
-    let bytes = decode_hex(line).filter(|bytes| bytes.len() >= BYTES_MIN && looks_random(bytes));
+    let bytes =
+        hex::decode(line).ok().filter(|bytes| bytes.len() >= BYTES_MIN && looks_random(bytes));
     bytes.map(SecretLine::Cluster).ok_or_else(|| {
         "expected at least 64 random hexadecimal digits; generate them with `openssl rand -hex 32`"
             .to_owned()
@@ -264,20 +265,4 @@ fn looks_random(bytes: &[u8]) -> bool {
     let mut seen = [false; 256];
     bytes.iter().for_each(|byte| seen[usize::from(*byte)] = true);
     seen.iter().filter(|seen| **seen).count() >= 20
-}
-
-pub(super) fn encode_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes();
-    let pairs = digits.chunks(2).map(|pair| {
-        let pair = str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?;
-        u8::from_str_radix(pair, 16).ok().filter(|_| !pair.starts_with('+'))
-    });
-    pairs.collect()
 }
