@@ -195,7 +195,7 @@ impl LogDir {
     ) -> Result<bool, StartError> {
         let file = dir.join(FORMAT_FILE);
         let found = match read_file(fs, &file) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            Ok(bytes) => String::from_utf8_lossy_owned(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 return Self::check_no_foreign_files(fs, dir).map(|()| false);
             }
