@@ -102,3 +102,22 @@ async fn high_latency_learner_is_promoted() {
     cluster.node(leader).add(4, addr(4)).await.unwrap();
     assert!(cluster.status(leader).voters.contains_key(&4));
 }
+
+/// Each step of the search for a follower's match index is a replication stream, and is followed by
+/// an empty one. openraft must not take the empty stream for a failure and back off.
+#[tokio::test(start_paused = true)]
+async fn new_leader_catches_up_a_follower_without_backing_off() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    cluster.node(cluster.leader().await).transfer_leadership(1).await.unwrap();
+    cluster.converged_value(0).await;
+    cluster.network.isolate(&addr(3), &[&addr(1)]);
+    for _ in 0..10 {
+        cluster.increment(1, 0, 1).await.unwrap();
+    }
+
+    // Without node 1, the write commits only once node 3 has caught up.
+    cluster.node(1).transfer_leadership(2).await.unwrap();
+    cluster.crash(1).await;
+    let write = TokioRuntime::timeout(Duration::from_millis(100), cluster.increment(2, 0, 1)).await;
+    assert_eq!(write.expect("replication has backed off"), Ok(11));
+}
