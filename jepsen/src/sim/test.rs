@@ -31,10 +31,14 @@
 //! [lasting](Test::lasting) 5 simulated seconds each, which takes a few seconds. Set
 //! `SIXBELLS_SEEDS=1000` to run more in a nightly job.
 //!
-//! Add this to your workspace's root `Cargo.toml`. It turns off openraft's internal state
-//! validation, which otherwise doubles the run time:
+//! Add this to your workspace's root `Cargo.toml`:
 //!
 //! ```toml
+//! # Some of openraft's debug assertions fail on a valid snapshot, which would panic a follower.
+//! [profile.dev.package.openraft]
+//! debug-assertions = false
+//!
+//! # Turns off openraft's internal state validation, which doubles the run time.
 //! [profile.dev.package.validit]
 //! debug-assertions = false
 //! ```
