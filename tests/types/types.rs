@@ -2,6 +2,7 @@
 
 mod billing;
 mod cluster;
+mod dates;
 mod http;
 mod orders;
 mod random;
