@@ -18,9 +18,3 @@ pub use crate::runtime::{
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
 pub use crate::deprecated::plant::*;
-
-/// Returns whether this thread is applying commands to a copy of the state that it will discard.
-#[deprecated = "use `is_dry_run`"]
-pub fn is_trial_replay() -> bool {
-    is_dry_run()
-}

@@ -13,9 +13,6 @@
 
 use crate::history::{Clock, Event, Process, Value};
 
-#[doc(hidden)]
-pub use crate::deprecated::faults::*;
-
 /// The maximum length of a fault's description.
 const DETAIL_CHARS_MAX: usize = 200;
 

@@ -19,9 +19,6 @@ use rand::{RngExt, SeedableRng};
 
 use crate::history::{Event, EventType, Process, Value};
 
-#[doc(hidden)]
-pub use crate::deprecated::generate::*;
-
 /// The parameters of a generated history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shape {

@@ -7,9 +7,6 @@
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 
-#[doc(hidden)]
-pub use crate::deprecated::terminal::*;
-
 /// Whether to colour the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ColorChoice {

@@ -4,9 +4,6 @@ use std::time::Duration;
 
 use crate::history::Clock;
 
-#[doc(hidden)]
-pub use crate::deprecated::time_format::*;
-
 /// Formats a timestamp, such as `1.250 s` or `event 17`.
 pub fn format_time(clock: Clock, time: u64) -> String {
     match clock {

@@ -34,9 +34,6 @@ use crate::{
     nemesis::Target,
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::convergence::*;
-
 /// The result of comparing the nodes after the writes have stopped.
 #[derive(Clone, Debug)]
 pub struct Convergence {

@@ -13,6 +13,3 @@ pub mod replay;
 pub(crate) mod service;
 
 pub use sixbells_checker::{Explanation, OpError, Verdict, budget, call, linearizable, set, stats};
-
-#[doc(hidden)]
-pub use crate::deprecated::checker::*;

@@ -9,7 +9,6 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    deprecated::current_bug_name,
     outln,
     report::Exit,
     sim::{
@@ -68,9 +67,7 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
     );
 
     let wanted: Vec<_> = catalogue()
-        .filter(|bug| {
-            args.bugs.is_empty() || args.bugs.iter().any(|name| current_bug_name(name) == bug.name)
-        })
+        .filter(|bug| args.bugs.is_empty() || args.bugs.iter().any(|name| name == bug.name))
         .collect();
     // Most bugs are caught by their first seed, so parallelize over bugs rather than seeds.
     let (parallel_bugs, jobs_per_bug) = if wanted.len() > 1 { (jobs, 1) } else { (1, jobs) };

@@ -37,9 +37,6 @@ use crate::{
     workload::Workload,
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::contrast::*;
-
 /// The parameters of a comparison under a random fault schedule.
 #[derive(Clone, Debug)]
 pub struct Setting {

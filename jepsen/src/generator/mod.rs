@@ -20,9 +20,6 @@ pub use sixbells_test::generator::*;
 pub use self::op::{Op, OpResult};
 use crate::checker::replay::Typed;
 
-#[doc(hidden)]
-pub use crate::deprecated::generator::*;
-
 /// Generates the operations of one client.
 pub trait Generator<S: StateMachine>: Send {
     /// Returns the client's next operation.

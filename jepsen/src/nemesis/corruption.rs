@@ -32,9 +32,6 @@ use crate::{
     },
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::corruption::*;
-
 /// How long a node may take to serve reads or report an error.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -83,6 +83,3 @@ pub use self::{
         runtime::SimRuntime,
     },
 };
-
-#[doc(hidden)]
-pub use crate::deprecated::sim::*;

@@ -57,9 +57,6 @@ use crate::{
     workload::{Action, Evidence, Script},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::trial::*;
-
 /// How long a new cluster may take to start serving. This allows for a heavily loaded machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before the load starts, which keeps start-up elections out of the history.

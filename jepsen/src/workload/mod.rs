@@ -34,9 +34,6 @@ pub use set::Elements;
 pub use transactions::Transactions;
 pub(crate) use {generators::LOCK, lease::check_exclusive};
 
-#[doc(hidden)]
-pub use crate::deprecated::workload::*;
-
 /// A built-in client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]

@@ -835,9 +835,3 @@ fn corrupt_volume_does_not_turn_a_node_into_a_replica() {
     assert!(output.contains("fault: rot"), "{output}");
     assert!(!output.contains("replicas:"), "{output}");
 }
-
-#[test]
-fn former_name_of_a_bug_finds_the_same_bug() {
-    let bug = sixbells_jepsen::sim::bug::BugSpec::named("duty-goes-on").unwrap();
-    assert_eq!(bug.name, "task-outlives-leadership");
-}

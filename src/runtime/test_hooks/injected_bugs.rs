@@ -77,8 +77,6 @@ pub enum Bug {
     SlowClockTrusted,
     /// In eventual mode, members never agree on how far a wrong clock advanced the timestamps.
     StampsStayAhead,
-    /// Has no effect, because openraft cannot resume leading in an old term. Kept for compatibility.
-    LeaderRestore,
     /// The leader serves reads under its lease, without confirming leadership with a majority.
     LeaseRead,
     /// A linearizable read is served immediately from the local state.

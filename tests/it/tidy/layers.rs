@@ -99,8 +99,6 @@ impl Layers {
             return vec!["is in no layer".into()];
         };
 
-        // A module may re-export its former names, but must not use them.
-        let code = code.replace("pub use crate::deprecated::", "");
         let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         let code = lines.collect::<Vec<_>>().join(" ");
         let mut violations = BTreeSet::new();
@@ -178,8 +176,6 @@ fn layering_check_detects_violations() {
     assert_eq!(found("src/why/mod.rs", "use super::client::Client;"), ["imports client"]);
     assert_eq!(found("src/why/view.rs", "use super::super::Node;"), ["imports Node"]);
     assert_eq!(found("src/why/view.rs", "use super::{super::Node};"), ["imports Node"]);
-    assert_eq!(found("src/why/mod.rs", "use crate::deprecated::why;"), ["imports deprecated"]);
-    assert!(found("src/why/mod.rs", "pub use crate::deprecated::why::*;").is_empty());
     assert_eq!(found("src/extra/mod.rs", ""), ["is in no layer"]);
     assert!(found("src/why/view.rs", "use super::rules;\n// crate::node").is_empty());
 

@@ -43,6 +43,3 @@ pub use pairing::{Clock, Operation, Outcome};
 pub use recorder::{Completion, Recorder, Worker};
 pub use smol_str::SmolStr;
 pub use value::Value;
-
-#[doc(hidden)]
-pub use crate::deprecated::history::*;

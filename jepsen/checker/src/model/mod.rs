@@ -55,9 +55,6 @@ use crate::datum::Datum;
 use crate::history::{Operation, Outcome, Value};
 use crate::linearizable::object::{Decision, Object};
 
-#[doc(hidden)]
-pub use crate::deprecated::model::*;
-
 /// A sequential specification.
 #[doc(alias = "specification")]
 pub trait Model {

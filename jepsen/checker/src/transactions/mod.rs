@@ -48,9 +48,6 @@ pub use self::level::{Anomaly, Cycle, Fault, Level, Order};
 use self::level::{COMMON_LEVELS, CycleRule};
 use self::order_search::{Isolation, OrderResult};
 
-#[doc(hidden)]
-pub use crate::deprecated::transactions::*;
-
 /// A history of transactions.
 #[doc(alias = "elle", alias = "serializability")]
 #[derive(Debug)]

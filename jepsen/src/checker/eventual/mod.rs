@@ -38,6 +38,3 @@ pub use self::visibility::Visibility;
 pub use reordering::{Reordering, reorderings};
 pub use revocation::{Revocation, revocations};
 pub use staleness::{Age, Staleness, staleness};
-
-#[doc(hidden)]
-pub use crate::deprecated::eventual::*;

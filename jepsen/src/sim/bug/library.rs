@@ -454,10 +454,3 @@ bugs! { EVENTUAL Eventual:
         &[Kind::Refusal, Kind::SlowLinks], high_load,
         "a write becomes final before every member has stored it";
 }
-
-// These have no effect, but their names remain valid for compatibility.
-bugs! { OBSOLETE Strong:
-    "leader-restore" Bug::Library(Lib::LeaderRestore), 100, &[3],
-        &[Kind::Power, Kind::Kill, Kind::Blackout], slow_fsyncs,
-        "no effect: a restarted leader cannot resume leadership in its old term";
-}

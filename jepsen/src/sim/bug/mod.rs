@@ -14,9 +14,6 @@ use super::plan::{Fault, Kind, Plan, PlanConstraints, SlowMember, Step, trigger:
 pub use super::world::bug_kind::{Bug, LogBug};
 use crate::workload::Workload;
 
-#[doc(hidden)]
-pub use crate::deprecated::bug::*;
-
 macro_rules! bugs {
     ($list:ident $mode:ident: $($name:literal $bug:expr, $budget:literal, $nodes:expr, $faults:expr, $tune_plan:expr,
         $about:literal;)*) => {
@@ -137,13 +134,8 @@ impl BugSpec {
         }
     }
 
-    /// Looks up a bug by its command-line name, or by a former name.
+    /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
-        let name = crate::deprecated::current_bug_name(name);
-        #[cfg(feature = "plant")]
-        if let Some(obsolete) = library::OBSOLETE.iter().find(|entry| entry.name == name) {
-            return Some(obsolete);
-        }
         catalogue().find(|entry| entry.name == name)
     }
 }

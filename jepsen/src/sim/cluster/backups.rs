@@ -13,9 +13,6 @@ use std::{
 
 use sixbells::storage::LogId;
 
-#[doc(hidden)]
-pub use crate::deprecated::backups::*;
-
 /// A backup taken during a run. Clones share the file, which is deleted with the last clone.
 #[derive(Clone, Debug)]
 pub struct BackupFile {

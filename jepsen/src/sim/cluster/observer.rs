@@ -14,9 +14,6 @@ use crate::{
     sim::{Host, Observation, bug::Bug, exemptions::Exemption, world},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::observer::*;
-
 /// Whether `S` is defined outside the kit. The kit's own state machines contain no hash maps, so
 /// they are compared byte for byte, which also covers the library's part of a snapshot.
 pub(crate) fn is_user_machine<S>() -> bool {

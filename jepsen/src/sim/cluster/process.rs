@@ -26,9 +26,6 @@ use crate::sim::{
     world::{disk::SimDisk, log::SimLog, network::SimNetwork},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::process::*;
-
 /// The name of every simulated cluster.
 pub const CLUSTER: &str = "simulated";
 

@@ -20,9 +20,6 @@ use crate::{
     sim::{SimRuntime, random::names::method_of},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::upgrade::*;
-
 type StartFuture<S> = LocalBoxFuture<'static, Result<RunningNode<S>, StartError>>;
 type StartFn<S> = fn(StartOptions, Environment, Mode) -> StartFuture<S>;
 

@@ -31,9 +31,6 @@ use super::{
 };
 use crate::machine::{Command, Workbench, instrumented::Numbered};
 
-#[doc(hidden)]
-pub use crate::deprecated::diagnosis::*;
-
 /// How long recovery may take. It exceeds the two minutes for which members report past problems.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 

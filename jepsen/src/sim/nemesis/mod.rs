@@ -30,8 +30,6 @@ use crate::{machine::digest::digest, nemesis::Link, sim::world::disk::SimDisk};
 
 #[doc(hidden)]
 pub use super::plan::fault;
-#[doc(hidden)]
-pub use crate::deprecated::nemesis::*;
 
 /// A fault that fired, and the interval during which it was active.
 #[derive(Clone, Debug, PartialEq)]

@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use super::operator_action::OperatorAction;
 
-#[doc(hidden)]
-pub use crate::deprecated::fault::*;
-
 /// The target of a fault. It is resolved to a node when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultTarget {

@@ -35,9 +35,6 @@ pub(crate) use self::{
     slow::SlowMember,
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::plan::*;
-
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Step {

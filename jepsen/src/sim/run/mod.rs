@@ -67,9 +67,6 @@ use crate::{
     machine::digest::digest,
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::run::*;
-
 /// How far cluster time may be ahead of the true time. Clock samples can travel over slow links.
 const CLUSTER_TIME_TOLERANCE: Duration = Duration::from_secs(2);
 

@@ -26,29 +26,6 @@ pub enum LogBug {
     SyncErrorIgnored,
     /// A write to a full disk is reported as successful.
     EnospcSwallowed,
-    /// See `sixbells::plant::Bug::TornTailAccepted`.
-    #[deprecated(note = "moved to the library; use `Bug::Library`")]
-    TornTailAccepted,
-    /// See `sixbells::plant::Bug::DamageCut`.
-    #[deprecated(note = "moved to the library; use `Bug::Library`")]
-    DamageCut,
-    /// See `sixbells::plant::Bug::TruncateForgets`.
-    #[deprecated(note = "moved to the library; use `Bug::Library`")]
-    TruncateForgets,
-}
-
-impl LogBug {
-    /// Returns the library bug that replaces a deprecated variant.
-    #[cfg(feature = "plant")]
-    #[expect(deprecated, reason = "callers may still use the deprecated variants")]
-    fn library_equivalent(self) -> Option<sixbells::plant::Bug> {
-        match self {
-            LogBug::TornTailAccepted => Some(sixbells::plant::Bug::TornTailAccepted),
-            LogBug::DamageCut => Some(sixbells::plant::Bug::DamageCut),
-            LogBug::TruncateForgets => Some(sixbells::plant::Bug::TruncateForgets),
-            _ => None,
-        }
-    }
 }
 
 impl Bug {
@@ -66,7 +43,6 @@ impl Bug {
         #[cfg(feature = "plant")]
         sixbells::plant::inject_bug(match bug {
             Some(Bug::Library(bug)) => Some(bug),
-            Some(Bug::Log(bug)) => bug.library_equivalent(),
             _ => None,
         });
         #[cfg(not(feature = "plant"))]

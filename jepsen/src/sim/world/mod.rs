@@ -52,9 +52,6 @@ use self::{
 };
 use super::{Host, Observation};
 
-#[doc(hidden)]
-pub use crate::deprecated::world::*;
-
 /// The host that the harness itself runs on. It is never killed.
 pub const HARNESS: Host = 0;
 

@@ -11,9 +11,6 @@ use sixbells::{
     storage::{LogId, LogState, Vote},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::observation::*;
-
 /// The ID of a simulated host, which runs a node, a client or the harness. A node's host ID equals
 /// its node ID.
 pub type Host = u64;

@@ -44,9 +44,6 @@ use crate::history::formats::log;
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
-#[doc(hidden)]
-pub use crate::deprecated::follow::*;
-
 /// The maximum size of one event, generous enough for a read of a large list.
 pub const UNFINISHED_BYTES_MAX: usize = 64 << 20;
 

@@ -24,9 +24,6 @@ use crate::history::formats::syntax::Format;
 use crate::history::pairing::{Clock, Operation, Paired, Pairing};
 use crate::history::{Event, InputHints, Process, Skipped, SmolStr};
 
-#[doc(hidden)]
-pub use crate::deprecated::stream::*;
-
 /// The size of each read.
 const CHUNK_BYTES: usize = 1 << 20;
 

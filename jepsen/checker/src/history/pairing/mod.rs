@@ -26,9 +26,6 @@ use smol_str::SmolStr;
 
 use super::{Details, Event, EventType, Process, Value};
 
-#[doc(hidden)]
-pub use crate::deprecated::pairing::*;
-
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {

@@ -47,9 +47,6 @@ use self::{
 };
 use crate::sim::world::observation::{Observation, Replica};
 
-#[doc(hidden)]
-pub use crate::deprecated::oracle::*;
-
 /// A checker for one invariant that must hold throughout a run.
 pub trait Oracle: fmt::Debug {
     /// Returns the oracle's name in violations and coverage reports.

@@ -18,6 +18,4 @@ mod safety;
 pub(crate) mod scenario;
 mod uniqueness;
 
-#[doc(hidden)]
-pub use crate::deprecated::operator_fuzz::*;
 pub use crate::sim::plan::operator_action::{Members, OperatorAction, Peers};

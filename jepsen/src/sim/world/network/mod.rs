@@ -52,9 +52,6 @@ use crate::{
     sim::{Host, world},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::network::*;
-
 /// The network between the hosts of a simulation. Clones refer to the same network.
 #[derive(Clone, Default)]
 pub struct SimNetwork {
