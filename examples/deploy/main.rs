@@ -27,7 +27,6 @@
 
 mod bank;
 mod log_writer;
-mod old_variables;
 mod web;
 
 use std::{env, io::IsTerminal, process::ExitCode, time::Duration};
@@ -62,8 +61,6 @@ async fn main() -> ExitCode {
 }
 
 async fn run(log: LogWriter) -> anyhow::Result<()> {
-    old_variables::translate()?;
-
     let filter = env_var("SIXBELLS_LOG")?.unwrap_or_else(|| "info,openraft=off".into());
     let filter: Targets = filter.parse().context("SIXBELLS_LOG")?;
     let log_layer = tracing_subscriber::fmt::layer()

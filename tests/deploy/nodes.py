@@ -40,20 +40,18 @@ class Cluster:
             file.write(secrets.token_hex(32))
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def start(self, at: int, old_variables: bool = False) -> None:
+    def start(self, at: int) -> None:
         settings = {
-            "DATA_DIR": os.path.join(self.dir, str(at + 1)),
-            "CLUSTER": "bank-test",
-            "LISTEN": self.listen[at],
-            "ADMIN": self.admin[at],
-            "SECRET": self.secret,
+            "SIXBELLS_DATA_DIR": os.path.join(self.dir, str(at + 1)),
+            "SIXBELLS_CLUSTER": "bank-test",
+            "SIXBELLS_LISTEN": self.listen[at],
+            "SIXBELLS_ADMIN": self.admin[at],
+            "SIXBELLS_SECRET": self.secret,
+            "SIXBELLS_REPLICAS": ",".join(self.listen),
+            "SIXBELLS_ADVERTISE": self.listen[at],
+            "SIXBELLS_LOG": "warn,openraft=off",
+            "HTTP": self.http[at],
         }
-        if old_variables:
-            settings |= {"NODE": str(at + 1), "PEERS": ",".join(f"{id}={addr}" for id, addr in enumerate(self.listen, 1))}
-        else:
-            settings |= {"REPLICAS": ",".join(self.listen), "ADVERTISE": self.listen[at]}
-            settings = {f"SIXBELLS_{name}": value for name, value in settings.items()}
-        settings |= {"HTTP": self.http[at], "SIXBELLS_LOG": "warn,openraft=off"}
         self.nodes[at] = subprocess.Popen([self.program], env=os.environ | settings, stdout=sys.stderr)
 
     def wait_until_ready(self) -> None:
@@ -66,11 +64,11 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running(program: str, dir: str, old_variables: bool = False) -> Iterator[Cluster]:
+def running(program: str, dir: str) -> Iterator[Cluster]:
     cluster = Cluster(program, dir)
     try:
         for at in range(3):
-            cluster.start(at, old_variables)
+            cluster.start(at)
         cluster.wait_until_ready()
         yield cluster
     finally:

@@ -8,7 +8,6 @@ import json
 import os
 import resource
 import socket
-import subprocess
 import sys
 import tempfile
 import threading
@@ -35,30 +34,6 @@ def pay(
             return answer.status, answer.read().decode().strip()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode().strip()
-
-
-def check_translations_are_printed(program: str) -> None:
-    """The node fails to start, and the output must lead to the variable at fault."""
-    with tempfile.TemporaryDirectory() as dir:
-        old = {"PEERS": "1=127.0.0.1:0", "LISTEN": "127.0.0.1:0", "DATA_DIR": dir, "ADMIN": "alice", "SECRET": "hunter2"}
-        env = old | {"NODE": "1", "SIXBELLS_ADMIN": "127.0.0.1:0"}
-        done = subprocess.run([program], env=env, cwd=dir, capture_output=True, text=True, timeout=60, check=False)
-
-    assert done.returncode == 1, done
-    for name in old:
-        assert done.stderr.count(f"{name} is deprecated: its value overrides SIXBELLS_{name}.") == 1, done.stderr
-    assert "SIXBELLS_NODE becomes 1" in done.stderr, done.stderr
-    assert "hunter2" not in done.stdout + done.stderr
-
-
-def check_switch_from_old_variables(cluster: Cluster) -> None:
-    """A node rejoins only if both sets of names give it the same data, cluster name and secret."""
-    for at in range(3):
-        assert pay(cluster.http[at], "switch", 1) == (200, str(at + 1))
-        cluster.stop(at)
-        cluster.start(at)
-        cluster.wait_until_ready()
-        assert json.loads(get(f"http://{cluster.admin[at]}/status"))["id"] == at + 1
 
 
 def check_key_scoping(cluster: Cluster) -> None:
@@ -128,9 +103,7 @@ def check_payments_during_flood(cluster: Cluster) -> None:
 
 def main() -> None:
     program = os.path.abspath(sys.argv[1])
-    check_translations_are_printed(program)
-    with tempfile.TemporaryDirectory() as dir, running(program, dir, old_variables=True) as cluster:
-        check_switch_from_old_variables(cluster)
+    with tempfile.TemporaryDirectory() as dir, running(program, dir) as cluster:
         check_key_scoping(cluster)
         check_foreign_page_cannot_pay(cluster)
         check_balance_overflow(cluster)
