@@ -216,7 +216,7 @@ has = "true"
     assert!(code == Some(1) && message.contains("read"), "{output:?}");
     fs::write(&file, text.replace("[ready]", "[raedy]")).unwrap();
     let output = run_service(folder.path(), &file, "");
-    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    let message = String::from_utf8_lossy_owned(output.stderr);
     assert!(output.status.code() == Some(254) && message.contains("line 6"), "{message}");
 }
 

@@ -10,7 +10,6 @@
 //! - Events are attributed to the nemesis, so checkers ignore them.
 //! - Nodes are polled independently, so a paused node does not delay observations of the others.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -25,13 +24,13 @@ use crate::{history::Recorder, nemesis::Target};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls all nodes indefinitely.
-pub async fn observe(cluster: &Cluster, recorder: &Recorder) -> Infallible {
+pub async fn observe(cluster: &Cluster, recorder: &Recorder) -> ! {
     let pollers =
         cluster.nodes().into_iter().map(|node| Box::pin(poll_loop(cluster, recorder, node)));
     select_all(pollers).await.0
 }
 
-async fn poll_loop(cluster: &Cluster, recorder: &Recorder, node: u64) -> Infallible {
+async fn poll_loop(cluster: &Cluster, recorder: &Recorder, node: u64) -> ! {
     let mut previous = None;
     loop {
         let current = match cluster.state(node).await {

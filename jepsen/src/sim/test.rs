@@ -208,7 +208,7 @@ impl<S: StateMachine> Test<S> {
         holds: impl Fn(&S) -> bool + Send + Sync + 'static,
     ) -> Self {
         let check = move |machine: &S| {
-            if holds(machine) { Ok(()) } else { Err("the predicate returned false".to_owned()) }
+            holds(machine).ok_or_else(|| "the predicate returned false".to_owned())
         };
         self.suite.invariants.push((name.to_owned(), Arc::new(check)));
         self

@@ -18,7 +18,6 @@
 mod request_traces;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -359,7 +358,7 @@ impl Trial {
     }
 
     /// Restarts each node with the current build, at even intervals.
-    async fn rolling_upgrade(&self, cluster: &Cluster, recorder: &Recorder) -> Infallible {
+    async fn rolling_upgrade(&self, cluster: &Cluster, recorder: &Recorder) -> ! {
         let pause = self.time_limit / u32::try_from(self.plan.nodes + 1).unwrap_or(u32::MAX);
         for node in 1..=self.plan.nodes {
             sleep(pause).await;

@@ -360,6 +360,6 @@ impl Timings {
     pub(crate) fn longest_pause(&self) -> Duration {
         let mut ends: Vec<_> = self.0.iter().map(|span| span.end).collect();
         ends.sort();
-        ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+        ends.array_windows().map(|&[end, next]| next - end).max().unwrap()
     }
 }

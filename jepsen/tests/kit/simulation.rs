@@ -58,7 +58,7 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
         .arg(store.path())
         .output()
         .unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy_owned(output.stdout);
     (output.status.code(), stdout + &String::from_utf8_lossy(&output.stderr))
 }
 

@@ -158,7 +158,7 @@ pub(super) fn decode_value(json: &Json, base64: bool) -> Value {
     let decoded = STANDARD.decode(&text).ok().filter(|_| base64);
     let text = decoded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or(text);
     let digits = text.trim();
-    digits.strip_suffix(".0").unwrap_or(digits).parse().map_or(Value::Text(text), Value::Int)
+    digits.trim_suffix(".0").parse().map_or(Value::Text(text), Value::Int)
 }
 
 /// Returns whether `body` matches `pattern`. If both are JSON, an object at any depth must have

@@ -12,7 +12,7 @@ use crate::sim::{Host, cluster::process::RunningNode, world};
 const RECOVERY_HINT: &str = "SIXBELLS_RECOVER";
 
 fn require(condition: bool, message: impl FnOnce() -> String) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(message()) }
+    condition.ok_or_else(message)
 }
 
 impl DiagnosisRun {

@@ -37,7 +37,7 @@ pub(super) fn calls<S: StateMachine>(calls: &[Call<S>]) -> String {
         };
         let result = result.as_ref().map(debug_truncated).unwrap_or_default();
         let result = match result.split_once('(') {
-            Some((_variant, value)) if has_attribute => value.strip_suffix(')').unwrap_or(value),
+            Some((_variant, value)) if has_attribute => value.trim_suffix(')'),
             _ => &result,
         };
         lines.push(match result {

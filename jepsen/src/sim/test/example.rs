@@ -9,7 +9,7 @@ pub(super) fn example_name(program: &Path) -> Option<String> {
     let fingerprints = fs::read_dir(program.parent()?.with_file_name("fingerprint")).ok()?;
     fingerprints.flatten().find_map(|file| {
         let name = file.file_name().into_string().ok()?;
-        Some(name.strip_prefix("test-example-")?.strip_suffix(".json")?.to_owned())
+        Some(name.strip_circumfix("test-example-", ".json")?.to_owned())
     })
 }
 

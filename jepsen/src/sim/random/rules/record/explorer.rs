@@ -165,9 +165,9 @@ impl<'a, S: StateMachine> Explorer<'a, S> {
         let last = steps.last()?;
         let effect = catch(|| {
             let mut state = S::default();
-            for pair in steps.windows(2) {
-                self.runner.run(&mut state, &pair[0], S::RELEASE);
-                if is_late(state.due(), pair[0].time, pair[1].time) {
+            for [step, next] in steps.array_windows() {
+                self.runner.run(&mut state, step, S::RELEASE);
+                if is_late(state.due(), step.time, next.time) {
                     return None;
                 }
             }
