@@ -36,7 +36,7 @@ use crate::{
 
 /// The result of comparing the nodes after the writes have stopped.
 #[derive(Clone, Debug)]
-pub struct Convergence {
+pub(crate) struct Convergence {
     /// Whether the nodes have the same state.
     pub verdict: Verdict,
     /// The first node's state, or `None` if the nodes did not reach the same position.
@@ -45,18 +45,18 @@ pub struct Convergence {
 
 impl Convergence {
     /// Whether all nodes reached the same position.
-    pub fn reached(&self) -> bool {
+    pub(crate) fn reached(&self) -> bool {
         self.member.is_some()
     }
 
     /// Returns the numbers of all commands, including probes, in the first node's order. Empty if
     /// the nodes did not reach the same position.
-    pub fn all(&self) -> &[u64] {
+    pub(crate) fn all(&self) -> &[u64] {
         self.member.as_ref().map_or(&[], |member| &member.order)
     }
 
     /// Like [`all`](Self::all), but without the harness's probes.
-    pub fn order(&self) -> Vec<u64> {
+    pub(crate) fn order(&self) -> Vec<u64> {
         let order = self.member.iter().flat_map(|member| &member.order).copied();
         order.filter(|number| *number < PROBES).collect()
     }
@@ -66,7 +66,7 @@ impl Convergence {
     ///
     /// Histories with leases are not replayed, because leases depend on cluster time, which only
     /// the log records.
-    pub fn replayed(&self, operations: &[Typed<Workbench>]) -> Verdict {
+    pub(crate) fn replayed(&self, operations: &[Typed<Workbench>]) -> Verdict {
         let Some(MemberSummary { commands, state_hash: state, order, .. }) = &self.member else {
             return self.verdict.clone();
         };
@@ -126,7 +126,7 @@ struct MemberSummary {
 ///
 /// # Errors
 /// Fails if a client cannot be created.
-pub async fn compare(cluster: &Cluster, within: Duration) -> anyhow::Result<Convergence> {
+pub(crate) async fn compare(cluster: &Cluster, within: Duration) -> anyhow::Result<Convergence> {
     let started = Instant::now();
     loop {
         let places = fetch_positions(cluster).await;
@@ -149,7 +149,7 @@ pub async fn compare(cluster: &Cluster, within: Duration) -> anyhow::Result<Conv
 ///
 /// # Errors
 /// Fails after `within`, with the position of each node.
-pub async fn at_rest(cluster: &Cluster, within: Duration) -> anyhow::Result<()> {
+pub(crate) async fn at_rest(cluster: &Cluster, within: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + within;
     loop {
         let places = fetch_positions(cluster).await;

@@ -5,11 +5,13 @@
 //! [`StateMachine`](sixbells::StateMachine) in log order. [`eventual`] checks the guarantees of
 //! eventual mode. [`convergence`] compares the final states of the members.
 
-pub mod convergence;
+pub(crate) mod convergence;
 mod encoded_state;
-pub mod eventual;
+pub(crate) mod eventual;
 mod machine_model;
-pub mod replay;
+pub(crate) mod replay;
 pub(crate) mod service;
 
-pub use sixbells_checker::{Explanation, OpError, Verdict, budget, call, linearizable, set, stats};
+pub(crate) use sixbells_checker::{
+    Explanation, OpError, Verdict, budget, call, linearizable, set, stats,
+};

@@ -22,11 +22,11 @@ use crate::{
 };
 
 /// The first operation number reserved for the harness's availability probes.
-pub const PROBES: u64 = 1 << 62;
+pub(crate) const PROBES: u64 = 1 << 62;
 
 /// The typed record of all client operations in a run.
 #[derive(Debug)]
-pub struct Journal {
+pub(crate) struct Journal {
     recorder: Arc<Recorder>,
     entries: Mutex<Vec<JournalEntry>>,
 }
@@ -39,18 +39,18 @@ struct JournalEntry {
 
 impl Journal {
     /// Creates an empty journal that uses the clock of `recorder`.
-    pub fn new(recorder: &Arc<Recorder>) -> Arc<Self> {
+    pub(crate) fn new(recorder: &Arc<Recorder>) -> Arc<Self> {
         Arc::new(Self { recorder: Arc::clone(recorder), entries: Mutex::default() })
     }
 
     /// Returns the recorder of the corresponding untyped history.
-    pub fn recorder(&self) -> &Arc<Recorder> {
+    pub(crate) fn recorder(&self) -> &Arc<Recorder> {
         &self.recorder
     }
 
     /// Records an invocation by a client whose preferred node is `node`. Returns the operation
     /// number, starting at 1.
-    pub fn invoke(&self, process: u64, node: u64, request: &Request) -> u64 {
+    pub(crate) fn invoke(&self, process: u64, node: u64, request: &Request) -> u64 {
         let act = Act::from(request.clone());
         let mut entries = self.lock();
         let number = entries.len() as u64 + 1;
@@ -62,7 +62,7 @@ impl Journal {
     }
 
     /// Records that operation `number` completed with `reply`.
-    pub fn answered(&self, number: u64, reply: &Reply) {
+    pub(crate) fn answered(&self, number: u64, reply: &Reply) {
         let at = self.recorder.elapsed();
         self.update(number, |JournalEntry { operation, .. }| {
             if reply.clone().answers(&mut operation.act) {
@@ -72,12 +72,12 @@ impl Journal {
     }
 
     /// Records that operation `number` definitely did not take effect.
-    pub fn failed(&self, number: u64) {
+    pub(crate) fn failed(&self, number: u64) {
         self.update(number, |entry| entry.failed = true);
     }
 
     /// Returns all operations so far, except those that definitely failed.
-    pub fn operations(&self) -> Vec<Typed<Workbench>> {
+    pub(crate) fn operations(&self) -> Vec<Typed<Workbench>> {
         let entries = self.lock();
         entries.iter().filter(|entry| !entry.failed).map(|entry| entry.operation.clone()).collect()
     }

@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The rate and concurrency of the load.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub(crate) struct Pace {
     /// The total operations per second across all workers.
     pub rate: f64,
     /// The number of workers.
@@ -48,7 +48,7 @@ pub struct Pace {
 
 /// The consistency level of reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reads {
+pub(crate) enum Reads {
     /// Linearizable reads.
     Linearizable,
     /// Possibly stale reads from the worker's node. This is an injected bug that a checker must
@@ -58,7 +58,7 @@ pub enum Reads {
 
 /// A set of connected workers that are ready to run.
 #[derive(Debug)]
-pub struct Load {
+pub(crate) struct Load {
     workers: Vec<LoadWorker>,
 }
 
@@ -89,7 +89,7 @@ impl Load {
     ///
     /// # Errors
     /// Fails if the cluster has no nodes.
-    pub async fn new(
+    pub(crate) async fn new(
         script: &Arc<dyn Script>,
         cluster: &Cluster,
         journal: &Arc<Journal>,
@@ -128,7 +128,7 @@ impl Load {
     ///
     /// # Errors
     /// Fails if the setup has not succeeded after `within`.
-    pub async fn set_up(&mut self, within: Duration) -> anyhow::Result<()> {
+    pub(crate) async fn set_up(&mut self, within: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + within;
         let Some(LoadWorker { script, worker, caller, .. }) = self.workers.first_mut() else {
             return Ok(());
@@ -145,7 +145,7 @@ impl Load {
 
     /// Sends operations until `stop` becomes true. Returns the workers once their in-flight
     /// operations have completed.
-    pub async fn run(self, stop: &watch::Receiver<bool>) -> Vec<Worker> {
+    pub(crate) async fn run(self, stop: &watch::Receiver<bool>) -> Vec<Worker> {
         let mut tasks = JoinSet::new();
         for worker in self.workers {
             tasks.spawn(worker.run(stop.clone()));
@@ -248,7 +248,7 @@ impl WorkerClient {
 ///
 /// # Errors
 /// Fails if a read names a node that does not exist.
-pub async fn last_reads(
+pub(crate) async fn last_reads(
     script: &Arc<dyn Script>,
     cluster: &Cluster,
     journal: &Arc<Journal>,

@@ -3,6 +3,6 @@
 //! [`load`] sends a workload's operations, [`journal`] records them in the state machine's own
 //! types, and [`watcher`] verifies watches and change feeds.
 
-pub mod journal;
-pub mod load;
-pub mod watcher;
+pub(crate) mod journal;
+pub(crate) mod load;
+pub(crate) mod watcher;

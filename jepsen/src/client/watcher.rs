@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Records what a client receives from a watch and a change feed. Clones share the record.
 #[derive(Clone, Debug, Default)]
-pub struct Mirror(Arc<Mutex<MirrorRecord>>);
+pub(crate) struct Mirror(Arc<Mutex<MirrorRecord>>);
 
 #[derive(Debug, Default)]
 struct MirrorRecord {
@@ -44,7 +44,7 @@ struct MirrorRecord {
 
 impl Mirror {
     /// Follows the watch and the change feed indefinitely.
-    pub async fn follow<R: Runtime, S: StateMachine, W: Witness>(
+    pub(crate) async fn follow<R: Runtime, S: StateMachine, W: Witness>(
         self,
         client: Client<Subject<S, W>>,
     ) {
@@ -108,7 +108,7 @@ impl Mirror {
     }
 
     /// Whether both the watch and the change feed have advanced through `commands` commands.
-    pub fn knows(&self, commands: u64) -> bool {
+    pub(crate) fn knows(&self, commands: u64) -> bool {
         let record = self.lock();
         record.feed_position >= commands && record.watch_position >= commands
     }
@@ -118,7 +118,7 @@ impl Mirror {
     ///
     /// # Errors
     /// Fails if the watch went backwards or the change feed deviated from `order`.
-    pub fn judge(&self, order: &[u64]) -> Result<(u64, usize), String> {
+    pub(crate) fn judge(&self, order: &[u64]) -> Result<(u64, usize), String> {
         let record = self.lock();
         if let Some(message) = &record.regression {
             return Err(message.clone());

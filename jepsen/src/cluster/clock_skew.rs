@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Deaths;
 
-/// The environment variable with the file's path. Older builds would reject an unknown flag.
+/// The environment variable with the file's path.
 pub(crate) const OFFSET_FILE_ENV: &str = "SIXBELLS_JEPSEN_DATE";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -24,7 +24,7 @@ pub(crate) mod membership;
 mod ports;
 mod process;
 pub(crate) mod slow_disk;
-pub mod status_poller;
+pub(crate) mod status_poller;
 mod timeouts;
 pub(crate) mod tls;
 
@@ -49,8 +49,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use self::process::NodeProcess;
-pub use self::process::{Death, Deaths};
-pub use self::timeouts::Timeouts;
+pub(crate) use self::process::{Death, Deaths};
+pub(crate) use self::timeouts::Timeouts;
 use crate::{
     client::journal::PROBES,
     machine::{
@@ -68,14 +68,14 @@ use crate::{
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The deadline for a client request. It is longer than a failover, so most requests survive one,
 /// and shorter than most partitions, so partitions are visible in the history.
-pub const DEADLINE: Duration = Duration::from_secs(3);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 
 /// The state machine that every node runs: a [`Workbench`] that also records its command order.
-pub type Tested = Subject<Workbench>;
+pub(crate) type Tested = Subject<Workbench>;
 
 /// The settings of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The number of nodes. Node IDs start at 1.
     pub nodes: u64,
     /// The consistency mode.
@@ -86,7 +86,7 @@ pub struct Plan {
 
 /// A running cluster.
 #[derive(Debug)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     name: String,
     mode: Mode,
     members: BTreeMap<u64, NodeSlot>,
@@ -105,7 +105,7 @@ pub struct Cluster {
 
 /// The status that a node reports.
 #[derive(Clone, Debug)]
-pub enum State {
+pub(crate) enum State {
     /// In strong mode.
     Strong(Box<Status>),
     /// In eventual mode.
@@ -144,7 +144,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if there are not enough free ports or a process cannot be started.
-    pub async fn start(plan: Plan, folder: &RunFolder) -> anyhow::Result<Self> {
+    pub(crate) async fn start(plan: Plan, folder: &RunFolder) -> anyhow::Result<Self> {
         Self::start_with(plan, Timeouts::default(), folder).await
     }
 
@@ -152,7 +152,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub async fn start_with(
+    pub(crate) async fn start_with(
         plan: Plan,
         timeouts: Timeouts,
         folder: &RunFolder,
@@ -165,7 +165,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub async fn start_from(
+    pub(crate) async fn start_from(
         program: PathBuf,
         plan: Plan,
         timeouts: Timeouts,
@@ -256,7 +256,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node cannot be started.
-    pub async fn upgrade(&self, node: u64) -> anyhow::Result<()> {
+    pub(crate) async fn upgrade(&self, node: u64) -> anyhow::Result<()> {
         let member = self.member(node)?;
         *member.program.lock().unwrap_or_else(PoisonError::into_inner) = current_executable()?;
         self.kill(node).await?;
@@ -281,13 +281,8 @@ impl Cluster {
         Ok(self.member(node)?.address)
     }
 
-    /// Returns the consistency mode.
-    pub fn mode(&self) -> Mode {
-        self.mode
-    }
-
     /// Returns the record of unexpected process exits.
-    pub fn deaths(&self) -> &Deaths {
+    pub(crate) fn deaths(&self) -> &Deaths {
         &self.deaths
     }
 
@@ -295,7 +290,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the cluster has no nodes.
-    pub async fn client(&self, first: u64) -> anyhow::Result<Client<Tested>> {
+    pub(crate) async fn client(&self, first: u64) -> anyhow::Result<Client<Tested>> {
         let mut ids: Vec<u64> = self.members.keys().copied().collect();
         ids.sort_by_key(|id| (*id < first, *id));
         self.connect(&ids).await
@@ -306,7 +301,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node does not exist.
-    pub async fn client_of(&self, node: u64) -> anyhow::Result<Client<Tested>> {
+    pub(crate) async fn client_of(&self, node: u64) -> anyhow::Result<Client<Tested>> {
         self.connect(&[node]).await
     }
 
@@ -323,13 +318,13 @@ impl Cluster {
     }
 
     /// Returns the status of `node`, or `None` if it does not respond.
-    pub async fn state(&self, node: u64) -> Option<State> {
+    pub(crate) async fn state(&self, node: u64) -> Option<State> {
         let address = self.members.get(&node)?.address.to_string();
         State::fetch(self.status_client.clone(), self.mode, address).await
     }
 
     /// Returns the status of every node that responds.
-    pub async fn states(&self) -> BTreeMap<u64, State> {
+    pub(crate) async fn states(&self) -> BTreeMap<u64, State> {
         let mut requests = JoinSet::new();
         for (id, member) in &self.members {
             let id = *id;
@@ -345,7 +340,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no node responds.
-    pub async fn why(&self) -> anyhow::Result<Why> {
+    pub(crate) async fn why(&self) -> anyhow::Result<Why> {
         Ok(self.admin_client()?.why().await?)
     }
 
@@ -366,7 +361,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails after `within`, with the node and the last write error.
-    pub async fn serves(&self, within: Duration) -> anyhow::Result<Duration> {
+    pub(crate) async fn serves(&self, within: Duration) -> anyhow::Result<Duration> {
         let started = Instant::now();
         for id in self.members.keys() {
             let client = self.client_of(*id).await?;
@@ -387,18 +382,8 @@ impl Cluster {
         Numbered { number, command: Command::Nothing }
     }
 
-    /// Returns the PIDs of the running nodes.
-    pub async fn processes(&self) -> Vec<i32> {
-        let mut ids = Vec::new();
-        for member in self.members.values() {
-            let process = member.process.lock().await;
-            ids.extend(process.as_ref().filter(|p| p.is_running()).map(NodeProcess::id));
-        }
-        ids
-    }
-
     /// Shuts all nodes down concurrently, and kills those that do not exit in time.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         let mut closing = JoinSet::new();
         for member in self.members.values() {
             if let Some(process) = member.process.lock().await.take() {
@@ -409,7 +394,7 @@ impl Cluster {
     }
 
     /// Kills all nodes.
-    pub async fn kill_all(&self) {
+    pub(crate) async fn kill_all(&self) {
         for member in self.members.values() {
             if let Some(process) = member.process.lock().await.take() {
                 process.kill().await;

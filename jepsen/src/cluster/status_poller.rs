@@ -24,7 +24,7 @@ use crate::{history::Recorder, nemesis::Target};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls all nodes indefinitely.
-pub async fn observe(cluster: &Cluster, recorder: &Recorder) -> ! {
+pub(crate) async fn observe(cluster: &Cluster, recorder: &Recorder) -> ! {
     let pollers =
         cluster.nodes().into_iter().map(|node| Box::pin(poll_loop(cluster, recorder, node)));
     select_all(pollers).await.0

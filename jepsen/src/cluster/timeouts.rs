@@ -10,7 +10,7 @@ use sixbells::Config;
 
 /// Timeout overrides, in milliseconds. Unset values come from [`Config::default`].
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Timeouts {
+pub(crate) struct Timeouts {
     /// Leader heartbeat interval, in ms.
     #[arg(long, value_name = "MS")]
     pub heartbeat: Option<u64>,
@@ -25,7 +25,7 @@ pub struct Timeouts {
 
 impl Timeouts {
     /// Returns `config` with these timeouts.
-    pub fn set_in(self, config: Config) -> Config {
+    pub(crate) fn set_in(self, config: Config) -> Config {
         let election = self.election_timeout.map(|start| {
             Duration::from_millis(start)..Duration::from_millis(start.saturating_mul(8) / 5)
         });
@@ -40,7 +40,7 @@ impl Timeouts {
     }
 
     /// Formats the timeouts as command-line options.
-    pub fn options(self) -> Vec<String> {
+    pub(crate) fn options(self) -> Vec<String> {
         let all = [
             ("heartbeat", self.heartbeat),
             ("election-timeout", self.election_timeout),

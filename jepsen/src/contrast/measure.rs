@@ -29,11 +29,6 @@ impl ClientStats {
         }
     }
 
-    /// The percentage of requests that succeeded, or 100 if there were none.
-    pub fn available(&self) -> usize {
-        (self.succeeded * 100).checked_div(self.attempts).unwrap_or(100)
-    }
-
     pub(super) fn format_availability(&self) -> String {
         format!("{} of {}", self.succeeded, self.attempts)
     }

@@ -1,9 +1,8 @@
 //! Compares strong and eventual consistency by running one workload in both modes.
 //!
-//! `cargo jepsen contrast` runs a scripted partition by default. This module's public API is the
-//! other form of the command: a random fault schedule drawn from a seed. A [`Setting`] runs in the
-//! simulator or on real [`processes`] and yields a [`Contrast`], which is shown as a [`table`] and
-//! a [`page`].
+//! `cargo jepsen contrast` runs a scripted partition by default. This module implements the other
+//! form of the command: a random fault schedule drawn from a seed. A [`Setting`] runs in the
+//! simulator or on real processes and yields a [`Contrast`], which is shown as a table and a page.
 //!
 //! Both modes get the same state machine, clients, limits, faults and checkers. Strong mode must be
 //! linearizable. Eventual mode must converge without losing or duplicating a write, and is expected
@@ -16,10 +15,10 @@ mod grid;
 mod html;
 mod measure;
 mod mode_result;
-pub mod page;
-pub mod processes;
+pub(crate) mod page;
+pub(crate) mod processes;
 pub(crate) mod scenario;
-pub mod table;
+pub(crate) mod table;
 
 use std::{fmt, time::Duration};
 

@@ -242,12 +242,6 @@ impl Side {
         (ClientStats::from_attempts(&during), ClientStats::from_attempts(&outside))
     }
 
-    /// Availability and latency of the requests sent between `from` and `to`, in nanoseconds.
-    pub fn bill(&self, from: u64, to: u64) -> ClientStats {
-        let within = self.attempts.iter().filter(|a| (from..to).contains(&a.invoked));
-        ClientStats::from_attempts(&within.collect::<Vec<_>>())
-    }
-
     /// The total of the payments that were acknowledged and later revoked for lack of funds.
     pub fn overspent(&self) -> u64 {
         self.revoked.iter().filter_map(analysis::overspent).sum()

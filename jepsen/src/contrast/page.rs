@@ -25,7 +25,7 @@ const LISTED_MAX: usize = 12;
 const SLOW_MS: u64 = 500;
 
 /// Renders the page. `replay` is the command that repeats the run.
-pub fn html(contrast: &Contrast, replay: &str) -> String {
+pub(crate) fn html(contrast: &Contrast, replay: &str) -> String {
     let mut body = banner(&contrast.outcome());
     body += &format!("<p>In eventual mode, {}.</p>\n", escape(&contrast.example()));
     body += &Grid::by_mode("", table::rows(contrast)).html();

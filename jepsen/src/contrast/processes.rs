@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// # Errors
 /// If a run folder cannot be written, a fault exists only in the simulator, or a run does not
 /// finish.
-pub async fn run(
+pub(crate) async fn run(
     setting: Setting,
     store: &Path,
     replay: &str,

@@ -11,10 +11,10 @@ use super::{
 use crate::{checker::Verdict, sim::OpOutcome, workload::Workload};
 
 /// A label, and its value in strong and in eventual mode.
-pub type Row = (String, [String; 2]);
+pub(crate) type Row = (String, [String; 2]);
 
 /// The rows that apply to the workload.
-pub fn rows(contrast: &Contrast) -> Vec<Row> {
+pub(crate) fn rows(contrast: &Contrast) -> Vec<Row> {
     let sides = [&contrast.strong, &contrast.eventual];
     let row = |label: &str, value: &dyn Fn(&Side) -> String| (label.to_owned(), sides.map(value));
     let expected = if contrast.setting.workload.commutes() {
@@ -99,7 +99,7 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
 
 /// Availability and latency during each fault that was injected in both modes, excluding session
 /// clients.
-pub fn faults(contrast: &Contrast) -> Vec<Row> {
+pub(crate) fn faults(contrast: &Contrast) -> Vec<Row> {
     let Contrast { strong, eventual, .. } = contrast;
     let plan = contrast.setting.plan(Mode::Eventual);
     let during = |side: &Side, fault: &FaultInterval| {
@@ -156,6 +156,6 @@ fn guarantees(side: &Side) -> String {
 }
 
 /// The table as plain text.
-pub fn text(contrast: &Contrast) -> String {
+pub(crate) fn text(contrast: &Contrast) -> String {
     Grid::by_mode("", rows(contrast)).text()
 }

@@ -14,8 +14,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 use rand::rngs::SmallRng;
 use sixbells::{StateMachine, Time};
 // The register and set generators, which produce untyped history events.
-#[doc(hidden)]
-pub use sixbells_test::generator::*;
+pub(crate) use sixbells_test::generator::*;
 
 pub use self::op::{Op, OpResult};
 use crate::checker::replay::Typed;

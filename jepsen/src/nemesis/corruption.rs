@@ -46,7 +46,7 @@ const KEYS_PER_SCAN: usize = 10;
 
 /// An in-memory copy of a node's data directory.
 #[derive(Debug)]
-pub struct Directory {
+pub(crate) struct Directory {
     files: Vec<FileCopy>,
 }
 
@@ -62,7 +62,7 @@ struct FileCopy {
 
 /// A corruption of one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub(crate) enum Damage {
     /// Flips one bit, given as `(byte offset, bit)`.
     Flip(usize, u8),
     /// Truncates the file to this length.
@@ -119,7 +119,7 @@ impl Directory {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn read(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn read(dir: &Path) -> io::Result<Self> {
         let mut files = Vec::new();
         let mut pending_dirs = vec![dir.to_owned()];
         while let Some(next) = pending_dirs.pop() {
@@ -145,7 +145,7 @@ impl Directory {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
         self.files.iter().try_for_each(|file| file.write(dir))
     }
 
@@ -153,7 +153,7 @@ impl Directory {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn write_damaged(&self, dir: &Path, seed: u64) -> io::Result<(PathBuf, Damage)> {
+    pub(crate) fn write_damaged(&self, dir: &Path, seed: u64) -> io::Result<(PathBuf, Damage)> {
         let mut rng = SmallRng::seed_from_u64(seed);
         let non_empty: Vec<&FileCopy> =
             self.files.iter().filter(|file| !file.bytes.is_empty()).collect();
@@ -232,7 +232,7 @@ impl FileCopy {
 
 /// The settings needed to start a node on a copy of its data directory.
 #[derive(Clone, Debug)]
-pub struct Name {
+pub(crate) struct Name {
     /// The cluster name.
     pub cluster: String,
     /// The node's address.
@@ -243,7 +243,7 @@ pub struct Name {
 
 /// The state that a node recovered from its data directory.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct RecoveredState {
+pub(crate) struct RecoveredState {
     /// The vote stored in the log when it was opened.
     pub vote: Option<Vote>,
     /// The numbers of the applied commands, in order.
@@ -252,7 +252,7 @@ pub struct RecoveredState {
 
 /// The outcome of starting a node on a corrupt data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The node failed to start, or stopped, with an error that identifies the file.
     Refused,
     /// The node runs, and lost only a suffix of unacknowledged commands.
@@ -267,19 +267,19 @@ pub enum Outcome {
 ///
 /// # Errors
 /// Returns the node's error if it fails to start, or stops.
-pub async fn start(name: &Name, dir: &Path) -> anyhow::Result<RecoveredState> {
+pub(crate) async fn start(name: &Name, dir: &Path) -> anyhow::Result<RecoveredState> {
     start_with_rows(name, dir, 0).await.map(|(state, _)| state)
 }
 
 /// The value that [`start_with_rows`] expects in every row. It is also the row's padding in bytes.
-pub const ROW: i64 = 100;
+pub(crate) const ROW: i64 = 100;
 
 /// Like [`start`], but also reads the table rows `0..rows` with lookups and range scans. Returns
 /// the first key whose lookup or scan has a wrong result.
 ///
 /// # Errors
 /// See [`start`].
-pub async fn start_with_rows(
+pub(crate) async fn start_with_rows(
     name: &Name,
     dir: &Path,
     rows: i64,
@@ -354,7 +354,7 @@ impl RecoveredState {
 
 /// Classifies the result of starting on a corrupt copy, by comparing it with the state from an
 /// intact copy and with the acknowledged commands.
-pub fn judge(
+pub(crate) fn judge(
     found: &anyhow::Result<RecoveredState>,
     intact: &RecoveredState,
     acknowledged: &[u64],

@@ -14,10 +14,10 @@
 //! - A run does not pass if a requested fault never fired. A partition or delay counts as fired
 //!   only if it affected traffic.
 
-pub mod corruption;
-pub mod coverage;
-pub mod proxy;
-pub mod schedule;
+pub(crate) mod corruption;
+pub(crate) mod coverage;
+pub(crate) mod proxy;
+pub(crate) mod schedule;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,9 +26,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use coverage::Coverage;
-pub use partition::{Link, Shape};
+pub use partition::Link;
+pub(crate) use partition::Shape;
 pub use schedule::Schedule;
-pub use sixbells_test::partition;
+pub(crate) use sixbells_test::partition;
 
 /// A kind of fault, as named on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

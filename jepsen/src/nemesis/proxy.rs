@@ -2,8 +2,8 @@
 //!
 //! Each node dials each peer through a separate proxy. Cutting the link from A to B blocks both
 //! directions of the connections that A dials, but not the connections that B dials, which allows
-//! asymmetric partitions. The target address and the [`Mode`] can change while connections are
-//! open. The nemesis uses [`Counts`] to verify that a fault affected traffic.
+//! asymmetric partitions. The [`Mode`] can change while connections are open. The nemesis uses
+//! [`Counts`] to verify that a fault affected traffic.
 //!
 //! - [`Mode::Blackhole`] accepts connections but stalls them without an error. As with TCP
 //!   retransmission, the data is delivered when the link heals, possibly long after the sender
@@ -30,18 +30,18 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The maximum number of connections per link. Further connections are closed immediately.
-pub const CONNECTIONS_MAX: usize = 1024;
+pub(crate) const CONNECTIONS_MAX: usize = 1024;
 /// The size of a forwarded chunk, in bytes.
-pub const PIECE_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const PIECE_BYTES_MAX: usize = 16 * 1024;
 /// The maximum number of chunks in flight in one direction of a connection, beyond which the sender
 /// is blocked. With a one-way delay of 100 ms, this allows up to 160 MB/s.
-pub const PIECES_MAX: usize = 1024;
+pub(crate) const PIECES_MAX: usize = 1024;
 /// The backoff after `accept` fails, for example because file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How a proxy treats traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Forwards traffic normally.
     Pass,
     /// Stalls traffic, so that neither end receives data or an error.
@@ -54,7 +54,7 @@ pub enum Mode {
 
 /// The cumulative traffic counters of a proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// Bytes forwarded.
     pub passed_bytes: u64,
     /// Bytes held back by a blackhole, delivered later or never.
@@ -69,24 +69,18 @@ pub struct Counts {
 
 impl Counts {
     /// Returns the number of bytes and connections that faults have affected.
-    pub fn affected(&self) -> u64 {
+    pub(crate) fn affected(&self) -> u64 {
         self.held_bytes + self.held_connections + self.reset_connections + self.delayed_bytes
     }
 }
 
 /// A running proxy.
 #[derive(Debug)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     address: SocketAddr,
-    control: watch::Sender<Control>,
+    control: watch::Sender<Mode>,
     counters: Arc<Counters>,
     listener: JoinHandle<()>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Control {
-    mode: Mode,
-    target: SocketAddr,
 }
 
 #[derive(Debug, Default)]
@@ -100,37 +94,27 @@ struct Counters {
 
 impl Proxy {
     /// Listens on a free port of the loopback interface and passes traffic to `target`.
-    pub async fn listen(target: SocketAddr) -> io::Result<Self> {
+    pub(crate) async fn listen(target: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let (control, watched) = watch::channel(Control { mode: Mode::Pass, target });
+        let (control, watched) = watch::channel(Mode::Pass);
         let counters = Arc::new(Counters::default());
-        let listener = tokio::spawn(accept_loop(listener, watched, Arc::clone(&counters)));
+        let listener = tokio::spawn(accept_loop(listener, target, watched, Arc::clone(&counters)));
         Ok(Self { address, control, counters, listener })
     }
 
     /// Returns the proxy's listen address.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Sets the mode for both open and new connections.
-    pub fn set_mode(&self, mode: Mode) {
-        self.control.send_modify(|control| control.mode = mode);
-    }
-
-    /// Returns the current mode.
-    pub fn mode(&self) -> Mode {
-        self.control.borrow().mode
-    }
-
-    /// Redirects new connections to `target`, for example after a node restarts on another port.
-    pub fn set_target(&self, target: SocketAddr) {
-        self.control.send_modify(|control| control.target = target);
+    pub(crate) fn set_mode(&self, mode: Mode) {
+        self.control.send_replace(mode);
     }
 
     /// Returns the current traffic counters.
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         let Counters {
             passed_bytes,
             held_bytes,
@@ -157,7 +141,8 @@ impl Drop for Proxy {
 
 async fn accept_loop(
     listener: TcpListener,
-    control: watch::Receiver<Control>,
+    target: SocketAddr,
+    control: watch::Receiver<Mode>,
     counters: Arc<Counters>,
 ) {
     let mut connections = JoinSet::new();
@@ -172,7 +157,7 @@ async fn accept_loop(
             let counters = Arc::clone(&counters);
             connections.spawn(async move {
                 // An error closes the connection, which is how its two ends learn of it.
-                let _closed = proxy_connection(client, control, &counters).await;
+                let _closed = proxy_connection(client, target, control, &counters).await;
             });
         }
     }
@@ -180,14 +165,15 @@ async fn accept_loop(
 
 async fn proxy_connection(
     mut client: TcpStream,
-    mut control: watch::Receiver<Control>,
+    target: SocketAddr,
+    mut control: watch::Receiver<Mode>,
     counters: &Counters,
 ) -> io::Result<()> {
-    if control.borrow_and_update().mode == Mode::Blackhole {
+    if *control.borrow_and_update() == Mode::Blackhole {
         counters.held_connections.fetch_add(1, Ordering::Relaxed);
         wait_for_mode(&mut control, |mode| mode != Mode::Blackhole).await;
     }
-    let Control { mode, target } = *control.borrow_and_update();
+    let mode = *control.borrow_and_update();
     if mode == Mode::Reset {
         counters.reset_connections.fetch_add(1, Ordering::Relaxed);
         return client.set_zero_linger();
@@ -230,7 +216,7 @@ struct Chunk {
 async fn forward(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    control: watch::Receiver<Control>,
+    control: watch::Receiver<Mode>,
     counters: &Counters,
 ) -> io::Result<()> {
     let (queue_tx, queue_rx) = mpsc::channel(PIECES_MAX);
@@ -242,7 +228,7 @@ async fn forward(
 async fn read_loop(
     from: &mut (impl AsyncRead + Unpin),
     queue: mpsc::Sender<Chunk>,
-    mut control: watch::Receiver<Control>,
+    mut control: watch::Receiver<Mode>,
     counters: &Counters,
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
@@ -251,12 +237,12 @@ async fn read_loop(
         let count = from.read_buf(&mut buffer).await?;
         // Check the mode after the read, so that data arriving during a partition is held and
         // counted.
-        if control.borrow_and_update().mode == Mode::Blackhole {
+        if *control.borrow_and_update() == Mode::Blackhole {
             counters.held_bytes.fetch_add(count as u64, Ordering::Relaxed);
             wait_for_mode(&mut control, |mode| mode != Mode::Blackhole).await;
         }
         let mut due = Instant::now();
-        if let Mode::Delay(delay) = control.borrow_and_update().mode {
+        if let Mode::Delay(delay) = *control.borrow_and_update() {
             counters.delayed_bytes.fetch_add(count as u64, Ordering::Relaxed);
             due += delay;
         }
@@ -272,7 +258,7 @@ async fn read_loop(
 async fn write_loop(
     mut queue: mpsc::Receiver<Chunk>,
     to: &mut (impl AsyncWrite + Unpin),
-    mut control: watch::Receiver<Control>,
+    mut control: watch::Receiver<Mode>,
     counters: &Counters,
 ) -> io::Result<()> {
     while let Some(Chunk { bytes, due }) = queue.recv().await {
@@ -290,8 +276,8 @@ async fn write_loop(
 
 /// Waits until the mode satisfies the predicate. Never returns if the proxy has been dropped,
 /// because this task is then about to be aborted.
-async fn wait_for_mode(control: &mut watch::Receiver<Control>, predicate: impl Fn(Mode) -> bool) {
-    if control.wait_for(|control| predicate(control.mode)).await.is_err() {
+async fn wait_for_mode(control: &mut watch::Receiver<Mode>, predicate: impl Fn(Mode) -> bool) {
+    if control.wait_for(|mode| predicate(*mode)).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
@@ -402,10 +388,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retargets_new_connections_and_closes_them_on_drop() {
-        let nowhere = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let proxy = Proxy::listen(nowhere.local_addr().unwrap()).await.unwrap();
-        proxy.set_target(echo().await);
+    async fn closes_connections_on_drop() {
+        let proxy = Proxy::listen(echo().await).await.unwrap();
         let address = proxy.address();
         let mut stream = TcpStream::connect(address).await.unwrap();
         assert_eq!(round_trip(&mut stream, b"here").await.unwrap(), b"here");

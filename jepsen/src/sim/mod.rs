@@ -36,32 +36,26 @@
 
 pub mod test;
 
-// Public for the kit's binary and tests, and for compatibility.
+// Public for the kit's binary and tests.
 #[doc(hidden)]
 pub mod bug;
 #[doc(hidden)]
 pub mod campaign;
 #[doc(hidden)]
-pub mod client;
-#[doc(hidden)]
-pub mod cluster;
-#[doc(hidden)]
-pub mod diagnosis;
-#[doc(hidden)]
-pub mod invariants;
-#[doc(hidden)]
-pub mod nemesis;
-#[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
 pub mod run;
 #[doc(hidden)]
-pub mod scenarios;
-#[doc(hidden)]
 pub mod world;
 
+pub(crate) mod client;
+pub(crate) mod cluster;
+pub(crate) mod diagnosis;
 mod exemptions;
+pub(crate) mod invariants;
+pub(crate) mod nemesis;
 mod random;
+pub(crate) mod scenarios;
 mod summary;
 mod workload;
 
@@ -75,11 +69,14 @@ pub use crate::generator::{Generator, Op, OpResult};
 
 #[doc(hidden)]
 pub use self::{
-    client::history::Entry,
-    plan::Plan,
+    cluster::address,
     world::{
-        network::{Links, MessageFault, SimNetwork},
-        observation::{Host, LoggedEntry, Observation, OpOutcome, Replica},
+        network::{Links, SimNetwork},
+        observation::Host,
         runtime::SimRuntime,
     },
+};
+pub(crate) use self::{
+    plan::Plan,
+    world::observation::{LoggedEntry, Observation, OpOutcome, Replica},
 };

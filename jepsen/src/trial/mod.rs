@@ -73,7 +73,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The parameters of a test on real processes.
 #[derive(Debug)]
-pub struct Trial {
+pub(crate) struct Trial {
     /// The workload and its checks.
     pub script: Arc<dyn Script>,
     /// The cluster's size, consistency mode and log engine.
@@ -127,7 +127,7 @@ impl Trial {
     ///
     /// # Errors
     /// If the folder cannot be written.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         folder: &RunFolder,
         interrupted: impl Future<Output = ()>,
@@ -139,7 +139,7 @@ impl Trial {
     ///
     /// # Errors
     /// As [`run`](Self::run).
-    pub async fn run_with(
+    pub(crate) async fn run_with(
         &self,
         timeouts: Timeouts,
         folder: &RunFolder,
@@ -154,7 +154,7 @@ impl Trial {
     ///
     /// # Errors
     /// As [`run`](Self::run).
-    pub async fn run_upgrading(
+    pub(crate) async fn run_upgrading(
         &self,
         old_binary: Option<PathBuf>,
         timeouts: Timeouts,
@@ -181,7 +181,7 @@ impl Trial {
                 let ended = tokio::select! {
                     ended = phases => Some(ended),
                     () = interrupted => None,
-                    never = status_poller::observe(&cluster, &recorder) => match never {},
+                    never = status_poller::observe(&cluster, &recorder) => never,
                 };
                 let failures = &mut outcome.report.failures;
                 match ended {
@@ -341,7 +341,7 @@ impl Trial {
             let mut stopped = stop.clone();
             tokio::select! {
                 () = sleep(self.time_limit) => {}
-                never = self.rolling_upgrade(cluster, recorder), if upgrades => match never {},
+                never = self.rolling_upgrade(cluster, recorder), if upgrades => never,
                 () = cluster.deaths().first() => {}
                 _early = stopped.wait_for(|stop| *stop) => {}
                 () = progress_loop(recorder) => {}

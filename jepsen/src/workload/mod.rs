@@ -66,11 +66,6 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Picks a workload round-robin by seed, among those that both modes support.
-    pub fn of_seed(seed: u64) -> Self {
-        Self::of_seed_in(Mode::Eventual, seed)
-    }
-
     /// Picks a workload round-robin by seed, among those that `mode` supports.
     pub fn of_seed_in(mode: Mode, seed: u64) -> Self {
         let all: Vec<_> = Self::value_variants().iter().filter(|w| w.is_for(mode)).collect();

@@ -8,8 +8,7 @@ use sixbells::{Config, Environment, EventualNode, Node, runtime::AsyncRuntime, s
 use sixbells_jepsen::{
     nemesis::Link,
     sim::{
-        Host, Links, SimNetwork, SimRuntime,
-        cluster::address,
+        Host, Links, SimNetwork, SimRuntime, address,
         world::{self, Settings, World, disk::SimDisk, log::SimLog},
     },
 };

@@ -12,8 +12,7 @@ use sixbells::{
     runtime::AsyncRuntime, storage::Identity, why::Cause,
 };
 use sixbells_jepsen::sim::{
-    Host, Links, SimNetwork, SimRuntime,
-    cluster::address,
+    Host, Links, SimNetwork, SimRuntime, address,
     world::{self, Settings, World, disk::SimDisk, log::SimLog},
 };
 

@@ -18,8 +18,7 @@ use sixbells::{
     Table, plant::set_apply_cost_hook, runtime::AsyncRuntime, storage::Identity,
 };
 use sixbells_jepsen::sim::{
-    Host, Links, SimNetwork, SimRuntime,
-    cluster::address,
+    Host, Links, SimNetwork, SimRuntime, address,
     world::{self, HARNESS, Settings, World, disk::SimDisk, log::SimLog},
 };
 use tokio::sync::oneshot;

@@ -3,8 +3,8 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use sixbells::{Config, Mode};
+use sixbells_checker::Verdict;
 use sixbells_jepsen::{
-    checker::Verdict,
     contrast::{Finding, Setting, Side},
     sim::{
         Kind,

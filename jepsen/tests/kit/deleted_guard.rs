@@ -12,8 +12,7 @@ use sixbells::{
     At, Environment, Error, Node, StateMachine, runtime::AsyncRuntime, storage::Identity,
 };
 use sixbells_jepsen::sim::{
-    Host, Links, SimNetwork, SimRuntime,
-    cluster::address,
+    Host, Links, SimNetwork, SimRuntime, address,
     world::{self, Settings, World, disk::SimDisk, log::SimLog},
 };
 use tokio::sync::oneshot;

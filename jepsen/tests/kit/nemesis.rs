@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use sixbells_jepsen::history::{Event, Recorder, Value};
+use sixbells_checker::history::{Event, Recorder, Value};
 use sixbells_jepsen::nemesis::{Coverage, Fault, Link, Schedule, Target};
 
 const INTERVAL: Duration = Duration::from_millis(1);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{At, Mode, StateMachine, Time};
 use sixbells_jepsen::rand::RngExt;
 use sixbells_jepsen::sim::bug::catalogue;
-use sixbells_jepsen::sim::campaign::{Campaign, Case};
+use sixbells_jepsen::sim::campaign::{Campaign, Case, extended_case::ExtendedCase};
 use sixbells_jepsen::sim::plan::{PlanConstraints, slow::SlowKind};
 use sixbells_jepsen::sim::{Kind, Op, Test};
 
@@ -130,14 +130,16 @@ fn bug_that_too_few_seeds_catch_fails_the_search() {
 fn failure_replays_and_shrinks() {
     let planted = catalogue().find(|planted| planted.name == "nondeterministic-apply");
     let campaign = Campaign { planted, ..Campaign::default() };
-    let (case, outcome) =
+    let (Case { plan, .. }, outcome) =
         campaign.sweep(0..10, 2, |_| {}).failed.expect("the bug should be caught");
     let violation = outcome.violation.unwrap();
+    let case = campaign.extended_case(plan.seed, &[]);
     assert_eq!(case.run(None).violation.as_ref(), Some(&violation));
-    let shrunk = case.shrink(violation.oracle, 60);
-    assert!(shrunk.plan.steps.len() <= case.plan.steps.len() && shrunk.plan.clients == 1);
-    let written = serde_json::to_vec(&shrunk).unwrap();
-    let read: Case = serde_json::from_slice(&written).unwrap();
+
+    let written = serde_json::to_vec(&case.shrink(violation.oracle, 60)).unwrap();
+    let shrunk: Case = serde_json::from_slice(&written).unwrap();
+    assert!(shrunk.plan.steps.len() <= plan.steps.len() && shrunk.plan.clients == 1);
+    let read = ExtendedCase::from_json(&written).unwrap();
     let replayed = read.run(None).violation.expect("the shrunk case should still fail");
     assert_eq!(replayed.oracle, violation.oracle);
 }

@@ -32,12 +32,12 @@ use crate::{
 };
 
 /// The name of the check that no response is revoked, which eventual mode does not guarantee.
-pub const REVOCATION: &str = "revocation";
+pub(crate) const REVOCATION: &str = "revocation";
 /// The maximum number of revocations listed in a report.
 const LISTED_MAX: usize = 20;
 
 /// Checks the operations against the final order that the members agreed on.
-pub fn checks(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Vec<Check> {
+pub(crate) fn checks(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Vec<Check> {
     let mut checks = check_guarantees(operations, order);
     checks.push(check_revocations(operations, order, clock));
     checks
@@ -139,7 +139,7 @@ fn format_response(response: &Response) -> String {
 
 /// Returns the amount of a payment that was confirmed but finally rejected. Payments from an
 /// account to itself are ignored.
-pub fn overspent(revoked: &Revocation<Workbench>) -> Option<u64> {
+pub(crate) fn overspent(revoked: &Revocation<Workbench>) -> Option<u64> {
     match &revoked.command {
         Command::Bank(bank::Command::Pay { from, to, amount })
             if from != to && revoked.told.is_done() && !revoked.settled.is_done() =>
@@ -156,7 +156,7 @@ fn severity(revoked: &Revocation<Workbench>) -> (u64, bool) {
 }
 
 /// Returns report lines on staleness, session guarantees and reordering.
-pub fn notes(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Vec<String> {
+pub(crate) fn notes(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Vec<String> {
     let visibility = Visibility::new(operations, order);
     let staleness = staleness(&visibility);
     let mut notes = Vec::new();

@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use sixbells::StateMachine;
 
 /// The guarantee that all members reach the state that results from applying all commands.
-pub const CONVERGENCE: &str = "convergence";
+pub(crate) const CONVERGENCE: &str = "convergence";
 /// The guarantee that no acknowledged command is lost.
-pub const DURABILITY: &str = "durability";
+pub(crate) const DURABILITY: &str = "durability";
 /// The guarantee that no command is applied twice, or without having been submitted.
-pub const EXACTLY_ONCE: &str = "exactly once";
+pub(crate) const EXACTLY_ONCE: &str = "exactly once";
 
 /// Checks the final `order` against `operations`, which must exclude definite failures.
 ///
 /// # Errors
 /// Returns the name of the first violated guarantee and a description of the violation.
-pub fn settled<S: StateMachine>(
+pub(crate) fn settled<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
 ) -> Result<(), (&'static str, String)> {

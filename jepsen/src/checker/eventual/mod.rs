@@ -22,7 +22,7 @@
 //! [`convergence`](super::convergence), because it needs the members' states rather than a
 //! history.
 
-pub mod analysis;
+pub(crate) mod analysis;
 mod final_order;
 mod reordering;
 mod revocation;
@@ -32,9 +32,9 @@ mod staleness;
 mod tests;
 mod visibility;
 
-pub use self::final_order::{CONVERGENCE, DURABILITY, EXACTLY_ONCE, settled};
-pub use self::session::{Guarantees, SessionViolation, guarantees};
-pub use self::visibility::Visibility;
-pub use reordering::{Reordering, reorderings};
-pub use revocation::{Revocation, revocations};
-pub use staleness::{Age, Staleness, staleness};
+pub(crate) use self::final_order::{CONVERGENCE, DURABILITY, EXACTLY_ONCE, settled};
+pub(crate) use self::session::{Guarantees, SessionViolation, guarantees};
+pub(crate) use self::visibility::Visibility;
+pub(crate) use reordering::{Reordering, reorderings};
+pub(crate) use revocation::{Revocation, revocations};
+pub(crate) use staleness::{Staleness, staleness};

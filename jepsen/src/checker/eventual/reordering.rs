@@ -28,7 +28,7 @@ pub struct Reordering {
 
 /// Compares each read with the previous read of the same list on the same node, and returns the
 /// first difference of each pair.
-pub fn reorderings(operations: &[Typed<Workbench>]) -> Vec<Reordering> {
+pub(crate) fn reorderings(operations: &[Typed<Workbench>]) -> Vec<Reordering> {
     let mut reads: Vec<(usize, &Typed<Workbench>)> = operations.iter().enumerate().collect();
     reads.sort_by_key(|(_, read)| read.invoked);
     let mut previous_reads: BTreeMap<(i64, &str), (usize, u64, &[i64])> = BTreeMap::new();

@@ -39,7 +39,7 @@ impl<S: StateMachine> fmt::Debug for Revocation<S> {
 ///
 /// Unknown operation numbers are skipped, because [`settled`](super::settled()) reports
 /// them.
-pub fn revocations<S: StateMachine>(
+pub(crate) fn revocations<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
 ) -> (S, Vec<Revocation<S>>) {

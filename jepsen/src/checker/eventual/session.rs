@@ -44,7 +44,7 @@ pub struct Guarantees {
 }
 
 /// Checks the session guarantees of the reads for which `includes` returns true.
-pub fn guarantees(
+pub(crate) fn guarantees(
     visibility: &Visibility<'_>,
     includes: impl Fn(&Typed<Workbench>) -> bool,
 ) -> Guarantees {

@@ -65,7 +65,7 @@ impl Staleness {
 }
 
 /// Measures the staleness of all reads of registers, sets and lists.
-pub fn staleness(visibility: &Visibility<'_>) -> Staleness {
+pub(crate) fn staleness(visibility: &Visibility<'_>) -> Staleness {
     let ages = visibility.reads().filter_map(|(read, object, observed)| {
         let called = visibility.operations[read].invoked;
         let acknowledged: Vec<_> = visibility.acknowledged_before(object, called).collect();

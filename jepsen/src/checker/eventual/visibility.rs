@@ -73,7 +73,7 @@ impl ObservedWrites {
 
 /// An index of the writes that took effect, used to determine which of them each read observed.
 #[derive(Debug)]
-pub struct Visibility<'a> {
+pub(crate) struct Visibility<'a> {
     pub(super) operations: &'a [Typed<Workbench>],
     /// The writes to each object, in the final order.
     writes: BTreeMap<ObjectKey, Vec<EffectiveWrite>>,
@@ -102,7 +102,7 @@ fn read_target(query: &Query) -> Option<ObjectKey> {
 
 impl<'a> Visibility<'a> {
     /// Replays the final `order` and indexes the writes that take effect.
-    pub fn new(operations: &'a [Typed<Workbench>], order: &[u64]) -> Self {
+    pub(crate) fn new(operations: &'a [Typed<Workbench>], order: &[u64]) -> Self {
         let index_by_number: BTreeMap<u64, usize> =
             operations.iter().enumerate().map(|(index, o)| (o.number, index)).collect();
         let mut machine = Workbench::default();

@@ -120,7 +120,7 @@ impl<S: StateMachine> fmt::Debug for Act<S> {
 
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Judgement {
+pub(crate) struct Judgement {
     /// Whether the history is linearizable.
     pub verdict: Verdict,
     /// Whether the log order is a valid linearization, or why that could not be shown.
@@ -142,7 +142,7 @@ impl Judgement {
 ///
 /// # Errors
 /// Returns an explanation of the first contradiction between the log and the history.
-pub fn follow<S: StateMachine>(
+pub(crate) fn follow<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
     clock: Clock,
@@ -169,7 +169,7 @@ pub(crate) fn verify_log_order<S: StateMachine>(
 ///
 /// `order` lists the numbers of the writes in the order in which they were applied. Operations that
 /// definitely failed must appear in neither list.
-pub fn check<S: StateMachine>(
+pub(crate) fn check<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
     clock: Clock,

@@ -197,7 +197,7 @@ impl ExtendedCase {
 
     /// Runs and checks the case. `log` receives the lines of the event trace.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
-        if self.waiters { waiters::run(self, log) } else { self.base.run_with(Some(self), log) }
+        if self.waiters { waiters::run(self, log) } else { self.base.run_with(self, log) }
     }
 
     pub(crate) fn workload_name(&self) -> String {
@@ -235,7 +235,7 @@ impl ExtendedCase {
 
     /// Searches for a smaller case that still fails `oracle`. Tries to drop each scenario and each
     /// slowdown, and then up to `tries` smaller plans.
-    pub(crate) fn shrink(&self, oracle: &str, tries: u32) -> Self {
+    pub fn shrink(&self, oracle: &str, tries: u32) -> Self {
         let fails = |case: &Self| {
             case.run(None).violation.is_some_and(|violation| violation.oracle == oracle)
         };

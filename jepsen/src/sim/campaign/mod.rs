@@ -7,9 +7,9 @@
 //! A passing sweep says nothing about faults and states that it never reached, so [`Sweep::gaps`]
 //! reports them.
 
-pub mod corpus;
+pub(crate) mod corpus;
 pub mod extended_case;
-pub mod seeds;
+pub(crate) mod seeds;
 mod waiters;
 
 use std::{
@@ -27,17 +27,15 @@ use self::corpus::Corpus;
 use super::{
     bug::BugSpec,
     cluster::upgrade::OldVersion,
-    plan::{Kind, Plan, PlanConstraints, shrink, slow::SlowKind, variation},
+    plan::{Kind, Plan, PlanConstraints, slow::SlowKind, variation},
     run::{RunResult, phases::ExtraSteps, run_inspected},
     scenarios::volumes::suits_replicas,
+    world::pair_coverage,
 };
 use crate::{
     machine::{Workbench, previous_version::Before},
     workload::Workload,
 };
-
-#[doc(hidden)]
-pub use super::world::pair_coverage;
 
 /// A sweep of at least this many seeds must cover every fault kind and every required state.
 pub(crate) const THOROUGH_SEEDS_MIN: u64 = 200;
@@ -166,21 +164,8 @@ impl Campaign {
         self.run_batches(seeds, u64::MAX, &|seed| self.extended_case(seed, &[]), jobs, &progress)
     }
 
-    /// Runs a coverage-guided sweep.
-    ///
-    /// The number of runs and the first 200 seeds match [`sweep`](Self::sweep). After that, three
-    /// out of four runs are [`variation`]s of seeds that added coverage.
-    pub fn explore(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        self.run_batches(
-            seeds,
-            THOROUGH_SEEDS_MIN,
-            &|seed| self.extended_case(seed, &[]),
-            jobs,
-            &progress,
-        )
-    }
-
-    /// Runs seeds in batches, and mixes in variations once `mutate_after` seeds have completed.
+    /// Runs seeds in batches, and mixes in variations once `mutate_after` seeds have completed:
+    /// three out of four runs are then variations of seeds that added coverage.
     ///
     /// The corpus only changes between batches, so thread timing cannot affect the choice of seeds.
     pub(crate) fn run_batches(
@@ -227,14 +212,9 @@ impl Campaign {
 }
 
 impl Case {
-    /// Runs and checks the case. `log` receives the lines of the event trace.
-    pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
-        self.run_with(None, log)
-    }
-
     fn run_with(
         &self,
-        extra_step: Option<&dyn ExtraSteps<Workbench>>,
+        extra_step: &dyn ExtraSteps<Workbench>,
         log: Option<Box<dyn FnMut(String)>>,
     ) -> RunResult {
         let injected = self.planted.as_deref().and_then(BugSpec::named);
@@ -248,7 +228,7 @@ impl Case {
         });
         run_inspected(
             old_version,
-            extra_step,
+            Some(extra_step),
             &self.plan,
             &self.workload.suite(),
             injected.map(|injected| injected.bug),
@@ -260,16 +240,6 @@ impl Case {
     /// Returns this case without its injected bug.
     pub fn without_bug(&self) -> Self {
         Self { planted: None, ..self.clone() }
-    }
-
-    /// Searches for a smaller case that still fails `oracle`, using at most `tries` runs.
-    pub fn shrink(&self, oracle: &str, tries: u32) -> Self {
-        let with_plan = |plan: &Plan| Self { plan: plan.clone(), ..self.clone() };
-        let fails = |plan: &Plan| {
-            let violation = with_plan(plan).run(None).violation;
-            violation.is_some_and(|violation| violation.oracle == oracle)
-        };
-        with_plan(&shrink::shrink(&self.plan, tries, fails))
     }
 }
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Returns the number of available CPU cores.
-pub fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get)
 }
 
@@ -23,7 +23,7 @@ pub fn cores() -> usize {
 ///
 /// `should_stop` sees the results in completion order. Once it returns `true`, no higher seed is
 /// started.
-pub fn each<T: Send>(
+pub(crate) fn each<T: Send>(
     seeds: Range<u64>,
     jobs: usize,
     run: impl Fn(u64) -> T + Sync,

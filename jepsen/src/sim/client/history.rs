@@ -65,7 +65,7 @@ impl<S: StateMachine> Entry<S> {
 
 /// The history of a run. Clones share the same history.
 #[derive(Clone)]
-pub struct Record<S: StateMachine>(Arc<Mutex<Vec<Entry<S>>>>);
+pub(crate) struct Record<S: StateMachine>(Arc<Mutex<Vec<Entry<S>>>>);
 
 impl<S: StateMachine> Default for Record<S> {
     fn default() -> Self {
@@ -94,7 +94,7 @@ impl<S: StateMachine> Record<S> {
     }
 
     /// Records an invocation, and returns its operation number.
-    pub fn invoke(
+    pub(crate) fn invoke(
         &self,
         client: Host,
         process: u64,
@@ -134,7 +134,7 @@ impl<S: StateMachine> Record<S> {
     }
 
     /// Records a completion, and returns its outcome.
-    pub fn complete(
+    pub(crate) fn complete(
         &self,
         client: Host,
         number: u64,
@@ -159,20 +159,20 @@ impl<S: StateMachine> Record<S> {
 
     /// Returns the number of client operations in flight. Operations issued on a node are excluded,
     /// because they never complete if that node crashes.
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         let is_in_flight =
             |entry: &&Entry<S>| entry.client >= CLIENT_ID_BASE && entry.ended.is_none();
         self.lock().iter().filter(is_in_flight).count()
     }
 
     /// Returns a copy of all operations recorded so far.
-    pub fn entries(&self) -> Vec<Entry<S>> {
+    pub(crate) fn entries(&self) -> Vec<Entry<S>> {
         self.lock().clone()
     }
 }
 
 /// Converts the history for the replay checker, leaving out operations that definitely failed.
-pub fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
+pub(crate) fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
     let not_failed = entries.iter().filter(|entry| entry.end() != OpOutcome::Fail);
     not_failed
         .map(|entry| {
@@ -189,7 +189,7 @@ pub fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
 }
 
 /// Converts the history to events whose values are the `Debug` output of operations and results.
-pub fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
+pub(crate) fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
     let mut events = Vec::new();
     for entry in entries {
         let f = match &entry.op {

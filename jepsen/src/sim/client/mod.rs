@@ -7,7 +7,7 @@
 //! Clients use their own random stream, so removing a fault from a plan does not change the
 //! operations that they generate.
 
-pub mod history;
+pub(crate) mod history;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

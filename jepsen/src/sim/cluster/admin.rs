@@ -26,24 +26,24 @@ pub(crate) enum UpgradeStep {
 
 impl<S: StateMachine> Cluster<S> {
     /// Returns whether the cluster can tolerate losing a disk now.
-    pub fn may_lose_a_disk(&self) -> bool {
+    pub(crate) fn may_lose_a_disk(&self) -> bool {
         // If the cluster started with fewer than three nodes, an unfinished membership change may
         // still need every old member for a majority.
         self.lost_node().is_none() && self.initial_size() >= 3 && self.voters().len() >= 3
     }
 
     /// Marks a node's disk as permanently lost, so that the node gets replaced.
-    pub fn lose(&self, node: Host) {
+    pub(crate) fn lose(&self, node: Host) {
         *self.lost_node() = Some(node);
     }
 
     /// Returns the lost node that is waiting to be replaced, if any.
-    pub fn missing(&self) -> Option<Host> {
+    pub(crate) fn missing(&self) -> Option<Host> {
         *self.lost_node()
     }
 
     /// Tries to replace the lost node, if any. Returns `true` if no node is missing afterwards.
-    pub async fn replace(self: &Arc<Self>) -> bool {
+    pub(crate) async fn replace(self: &Arc<Self>) -> bool {
         let Some(lost) = self.missing() else { return true };
         let Some(leader) = self.leader() else { return false };
         let Some(status) = self.status(leader) else { return false };
@@ -102,7 +102,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Adds a voter. Returns `None` if there is no leader or it does not respond.
-    pub async fn add(self: &Arc<Self>) -> Option<Result<(), Error>> {
+    pub(crate) async fn add(self: &Arc<Self>) -> Option<Result<(), Error>> {
         let leader = self.leader()?;
         let new_node = self.spare_node().await;
         let address = self.address_of(new_node);
@@ -124,7 +124,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Removes a member, and retires it on success. Returns `None` if there is no leader or it does
     /// not respond.
-    pub async fn remove(self: &Arc<Self>, node: Host) -> Option<Result<(), Error>> {
+    pub(crate) async fn remove(self: &Arc<Self>, node: Host) -> Option<Result<(), Error>> {
         let leader = self.leader()?;
         let removed =
             self.ask(leader, move |running| async move { running.remove(node).await }).await;

@@ -15,7 +15,7 @@ use sixbells::storage::LogId;
 
 /// A backup taken during a run. Clones share the file, which is deleted with the last clone.
 #[derive(Clone, Debug)]
-pub struct BackupFile {
+pub(crate) struct BackupFile {
     pub(crate) file: Arc<TempBackupFile>,
     /// When the backup was requested. It must contain every write acknowledged before this time.
     pub asked: Duration,
@@ -25,7 +25,7 @@ pub struct BackupFile {
 
 impl BackupFile {
     /// Returns the path of the backup file.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.file.0
     }
 }

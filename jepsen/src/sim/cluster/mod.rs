@@ -12,12 +12,12 @@
 //!   other exit is reported to the oracles as unexpected.
 
 pub(crate) mod admin;
-pub mod backups;
+pub(crate) mod backups;
 pub(crate) mod calls;
-pub mod observer;
-pub mod process;
+pub(crate) mod observer;
+pub(crate) mod process;
 pub(crate) mod replicas;
-pub mod upgrade;
+pub(crate) mod upgrade;
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,7 @@ use std::{
 use sixbells::{Config, ErrorCode, Mode, Refusal, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
-pub use self::process::CLUSTER;
+pub(crate) use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
     process::{NodeExit, RunningNode, StartOptions, environment},
@@ -128,7 +128,7 @@ pub(crate) struct AcknowledgedKey {
 }
 
 /// The hosts and node processes of a simulation.
-pub struct Cluster<S: StateMachine> {
+pub(crate) struct Cluster<S: StateMachine> {
     /// The network that connects nodes and clients.
     pub network: SimNetwork,
     plan: Plan,
@@ -170,7 +170,7 @@ pub fn address(node: Host) -> String {
 
 impl<S: StateMachine> Cluster<S> {
     /// Creates the plan's hosts without starting any node.
-    pub fn new(plan: &Plan, bug: Option<Bug>) -> Arc<Self> {
+    pub(crate) fn new(plan: &Plan, bug: Option<Bug>) -> Arc<Self> {
         Self::with_bootstrap(plan, bug, BootstrapOptions::default())
     }
 
@@ -359,22 +359,22 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns all nodes, including retired ones.
-    pub fn all(&self) -> Vec<Host> {
+    pub(crate) fn all(&self) -> Vec<Host> {
         self.lock().keys().copied().collect()
     }
 
     /// Returns the nodes that have not been retired, whether or not they are currently up.
-    pub fn active_nodes(&self) -> Vec<Host> {
+    pub(crate) fn active_nodes(&self) -> Vec<Host> {
         self.lock().iter().filter(|(_, s)| !s.retired).map(|(node, _)| *node).collect()
     }
 
     /// Returns whether `node` is running.
-    pub fn is_up(&self, node: Host) -> bool {
+    pub(crate) fn is_up(&self, node: Host) -> bool {
         self.lock().get(&node).is_some_and(|server| server.running.is_some())
     }
 
     /// Returns a node's disk.
-    pub fn disk(&self, node: Host) -> Option<SimDisk> {
+    pub(crate) fn disk(&self, node: Host) -> Option<SimDisk> {
         self.lock().get(&node).map(|server| server.disk.clone())
     }
 
@@ -398,7 +398,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Allows the node's current process to stop itself without failing the run. A later process
     /// may do so only if the disk is still failing when it starts.
-    pub fn expect_exit(&self, node: Host) {
+    pub(crate) fn expect_exit(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.expected_exit = Some(server.incarnation);
         }
@@ -413,7 +413,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Records that `file` on the node's disk is corrupt. The run fails if the node starts anyway,
     /// unless the file is a marker that a node can do without.
-    pub fn mark_corrupt(&self, node: Host, file: String) {
+    pub(crate) fn mark_corrupt(&self, node: Host, file: String) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.corrupt_file = (!SimDisk::is_optional(&file)).then_some(file);
         }
@@ -476,7 +476,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Starts a node's process, and waits until it is running or has exited.
     ///
     /// A replica starts in the background, because an empty one waits for a majority.
-    pub async fn start(self: &Arc<Self>, node: Host) {
+    pub(crate) async fn start(self: &Arc<Self>, node: Host) {
         if !self.has_replicas() {
             return self.start_process(node).await;
         }
@@ -676,7 +676,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Kills a node as `kill -9` would, and keeps it down until the given time. Unsynced writes
     /// survive in the page cache.
-    pub fn kill(&self, node: Host, restart_at: Duration) {
+    pub(crate) fn kill(&self, node: Host, restart_at: Duration) {
         self.terminate(node, restart_at);
         if let Some(disk) = self.disk(node) {
             disk.exit();
@@ -684,7 +684,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Cuts a host's power, and keeps it down until the given time. Unsynced writes may be lost.
-    pub fn power_off(&self, node: Host, restart_at: Duration) {
+    pub(crate) fn power_off(&self, node: Host, restart_at: Duration) {
         self.terminate(node, restart_at);
         if let Some(disk) = self.disk(node) {
             disk.crash();
@@ -698,7 +698,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Shuts a node down gracefully, and keeps it down until the given time. Returns `false` if the
     /// shutdown did not complete in time.
-    pub async fn shut_down(self: &Arc<Self>, node: Host, restart_at: Duration) -> bool {
+    pub(crate) async fn shut_down(self: &Arc<Self>, node: Host, restart_at: Duration) -> bool {
         let was_running = self.running(node).is_some();
         if let Some(server) = self.lock().get_mut(&node) {
             server.down_until = server.down_until.max(restart_at);
@@ -711,7 +711,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Kills a node and stops the supervisor from restarting it.
-    pub fn retire(&self, node: Host) {
+    pub(crate) fn retire(&self, node: Host) {
         self.kill(node, Duration::ZERO);
         if let Some(server) = self.lock().get_mut(&node) {
             server.retired = true;
@@ -719,7 +719,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Heals all disks and allows all nodes to restart immediately.
-    pub fn heal(&self) {
+    pub(crate) fn heal(&self) {
         for server in self.lock().values_mut() {
             server.down_until = Duration::ZERO;
             server.disk.heal();
@@ -748,7 +748,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Restarts nodes whose downtime has elapsed, until the run ends. In eventual mode, it also
     /// checks each node's status.
-    pub async fn supervise(self: Arc<Self>) {
+    pub(crate) async fn supervise(self: Arc<Self>) {
         loop {
             if self.plan.mode == Mode::Eventual {
                 self.check_statuses();

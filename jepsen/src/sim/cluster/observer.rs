@@ -22,10 +22,10 @@ pub(crate) fn is_user_machine<S>() -> bool {
 
 /// State machine hooks that report to the current thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SimObserver;
+pub(crate) struct SimObserver;
 
 /// State machine `S`, instrumented for simulation.
-pub type Subject<S> = instrumented::Subject<S, SimObserver>;
+pub(crate) type Subject<S> = instrumented::Subject<S, SimObserver>;
 
 /// The node that diverges when [`Bug::NondeterministicApply`] is injected.
 const DIVERGING_NODE: Host = 2;

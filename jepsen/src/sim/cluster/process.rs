@@ -27,7 +27,7 @@ use crate::sim::{
 };
 
 /// The name of every simulated cluster.
-pub const CLUSTER: &str = "simulated";
+pub(crate) const CLUSTER: &str = "simulated";
 
 /// The options for starting a node, independent of its application version.
 pub(crate) struct StartOptions {
@@ -84,7 +84,7 @@ impl StartOptions {
 }
 
 /// A running node in either mode.
-pub enum RunningNode<S: StateMachine> {
+pub(crate) enum RunningNode<S: StateMachine> {
     /// A strong-mode node.
     Strong(Arc<Node<Subject<S>>>),
     /// An eventual-mode node.
@@ -144,7 +144,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns a handle for reading and writing through this node.
-    pub fn handle(&self) -> Handle<Subject<S>> {
+    pub(crate) fn handle(&self) -> Handle<Subject<S>> {
         match self {
             RunningNode::Strong(node) => node.handle(),
             RunningNode::Eventual(node) => node.handle(),
@@ -152,7 +152,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Waits until the node stops, and returns the reason.
-    pub async fn stopped(&self) -> String {
+    pub(crate) async fn stopped(&self) -> String {
         match self {
             RunningNode::Strong(node) => node.stopped().await,
             RunningNode::Eventual(node) => node.stopped().await,
@@ -194,7 +194,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Shuts the node down gracefully.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         match self {
             RunningNode::Strong(node) => node.shutdown().await,
             RunningNode::Eventual(node) => node.shutdown().await,
@@ -202,7 +202,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the node if it is in strong mode.
-    pub fn strong(self) -> Option<Arc<Node<Subject<S>>>> {
+    pub(crate) fn strong(self) -> Option<Arc<Node<Subject<S>>>> {
         match self {
             RunningNode::Strong(node) => Some(node),
             RunningNode::Eventual(_) => None,
@@ -218,7 +218,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the status of a strong-mode node.
-    pub fn status(&self) -> Option<Status> {
+    pub(crate) fn status(&self) -> Option<Status> {
         match self {
             RunningNode::Strong(node) => Some(node.status()),
             RunningNode::Eventual(_) => None,
@@ -226,7 +226,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the status of an eventual-mode node.
-    pub fn eventual_status(&self) -> Option<EventualStatus> {
+    pub(crate) fn eventual_status(&self) -> Option<EventualStatus> {
         match self {
             RunningNode::Strong(_) => None,
             RunningNode::Eventual(node) => Some(node.status()),

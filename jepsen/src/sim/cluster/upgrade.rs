@@ -33,7 +33,7 @@ type WriteFn<S> = fn(
 type WriteSamplesFn<S> = fn(Client<Subject<S>>, u64, &BTreeSet<String>) -> BoxFuture<'_, u64>;
 
 /// An old application version from which a cluster is upgraded to `S`.
-pub struct OldVersion<S: StateMachine> {
+pub(crate) struct OldVersion<S: StateMachine> {
     pub(crate) has_lower_release: bool,
     start: StartFn<S>,
     write: WriteFn<S>,
@@ -56,7 +56,7 @@ impl<S: StateMachine> fmt::Debug for OldVersion<S> {
 
 impl<S: StateMachine> OldVersion<S> {
     /// Creates the version whose state machine is `M`.
-    pub fn release<M: StateMachine>() -> Self {
+    pub(crate) fn release<M: StateMachine>() -> Self {
         Self {
             has_lower_release: M::RELEASE < S::RELEASE,
             start: start::<S, M>,

@@ -12,7 +12,7 @@ use sixbells::{
 
 /// A fault to inject, for which the correct diagnosis is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiagnosisCase {
+pub(crate) enum DiagnosisCase {
     /// No fault.
     Healthy,
     /// One member was killed.
@@ -110,7 +110,7 @@ pub enum DiagnosisCase {
 
 impl DiagnosisCase {
     /// All cases that can be simulated. Seeds index into this list, so add new cases at the end.
-    pub const ALL: [DiagnosisCase; 45] = [
+    pub(crate) const ALL: [DiagnosisCase; 45] = [
         Self::Healthy,
         Self::Down,
         Self::Paused,
@@ -159,7 +159,7 @@ impl DiagnosisCase {
     ];
 
     /// Returns the cause that `why` must list first, or `None` if it must report no problem.
-    pub fn cause(self) -> Option<Cause> {
+    pub(crate) fn cause(self) -> Option<Cause> {
         match self {
             Self::Healthy | Self::Repeats | Self::EventualHealthy => None,
             Self::Down | Self::Paused | Self::EventualAlone => Some(Cause::MemberDown),
@@ -256,13 +256,8 @@ impl DiagnosisCase {
         }
     }
 
-    /// Whether `why` lists the correct cause first with the correct advice, or has no findings if
-    /// this case is not a fault.
-    pub fn is_named_by(self, why: &Why) -> bool {
-        self.check_diagnosis(why).is_ok()
-    }
-
-    /// Like [`is_named_by`](Self::is_named_by), but describes the mismatch.
+    /// Checks that `why` lists the correct cause first with the correct advice, or has no findings
+    /// if this case is not a fault.
     pub(crate) fn check_diagnosis(self, why: &Why) -> Result<(), String> {
         let Some(Finding { cause, summary, next, .. }) = why.findings.first() else {
             return self.cause().map_or(Ok(()), |_| Err("nothing".into()));

@@ -1,6 +1,6 @@
 //! Tests that `why` diagnoses known faults, and that the runbook's remedies fix them.
 //!
-//! [`run_case`] starts a simulated cluster under a steady write load and injects one
+//! [`run_and_check`] starts a simulated cluster under a steady write load and injects one
 //! [`DiagnosisCase`]. It merges the members' diagnoses as the CLI does, applies the remedy from
 //! `docs/runbook.md`, and waits for the cluster to recover.
 //!
@@ -21,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 use rand::RngExt;
 use sixbells::{Mode, Why, runtime::AsyncRuntime};
 
-pub use self::case::DiagnosisCase;
+pub(crate) use self::case::DiagnosisCase;
 use super::{
     Host, Links, SimRuntime,
     cluster::{BootstrapOptions, Cluster, process::RunningNode},
@@ -36,7 +36,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The result of running one diagnosis case.
 #[derive(Clone, Debug)]
-pub struct CaseResult {
+pub(crate) struct CaseResult {
     /// The cluster's diagnosis while the fault was active.
     pub why: Why,
     /// Whether the runbook's remedy worked, or which problem remained.
@@ -62,23 +62,10 @@ struct DiagnosisRun {
     injected_at: Duration,
 }
 
-/// Runs one case and returns only the cluster's diagnosis.
-///
-/// # Errors
-/// See [`run_case`].
-pub fn examine(seed: u64, case: DiagnosisCase) -> Result<Why, String> {
-    run_case(seed, case).map(|result| result.why)
-}
-
-/// Runs one case: injects the fault, collects the diagnosis, and applies the runbook's remedy.
+/// Runs one case: injects the fault, checks the diagnosis, and applies the runbook's remedy.
 ///
 /// # Errors
 /// Fails if the cluster does not start, the fault cannot be injected, or no member responds.
-pub fn run_case(seed: u64, case: DiagnosisCase) -> Result<CaseResult, String> {
-    run_and_check(seed, case).map(|verdict| verdict.result)
-}
-
-/// Like [`run_case`], but also checks the diagnosis.
 pub(crate) fn run_and_check(seed: u64, case: DiagnosisCase) -> Result<DiagnosisVerdict, String> {
     let mode = case.mode();
     let plan = fault_free_plan(seed, mode);

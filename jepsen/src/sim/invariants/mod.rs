@@ -1,6 +1,6 @@
 //! The safety and liveness properties that a simulated cluster must uphold.
 //!
-//! Each [`oracle`] checks one safety property on every [`observation`]. The other modules check a
+//! Each [`oracle`] checks one safety property on every observation. The other modules check a
 //! property at specific points of a run. The client history is checked afterwards, by
 //! [`crate::checker`].
 
@@ -9,9 +9,6 @@ pub(crate) mod convergence;
 pub(crate) mod eventual_status;
 mod eventual_storage;
 pub(crate) mod liveness;
-pub mod oracle;
+pub(crate) mod oracle;
 pub(crate) mod split_brain_fence;
 pub(crate) mod table_file;
-
-#[doc(hidden)]
-pub use super::world::observation;

@@ -28,9 +28,6 @@ use super::{
 };
 use crate::{machine::digest::digest, nemesis::Link, sim::world::disk::SimDisk};
 
-#[doc(hidden)]
-pub use super::plan::fault;
-
 /// A fault that fired, and the interval during which it was active.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FiredFault {
@@ -44,7 +41,7 @@ pub struct FiredFault {
 
 /// Injects each step at its offset from `start`, and waits for all of them. Returns the faults that
 /// fired.
-pub async fn run<S: StateMachine>(
+pub(crate) async fn run<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     steps: &[Step],
     start: Duration,
@@ -80,7 +77,7 @@ pub async fn run<S: StateMachine>(
 }
 
 /// Clears all network, process, clock and disk faults, and resets the network to `links`.
-pub fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
+pub(crate) fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
     buggify::disable_all();
     cluster.network.heal();
     cluster.network.hasten();
@@ -462,7 +459,7 @@ async fn inject_disk_fault<S: StateMachine>(
 
 /// The outcome of an admin operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attempt {
+pub(crate) enum Attempt {
     /// The operation succeeded.
     Done,
     /// The operation was skipped, because it does not apply to the cluster in its current state.
@@ -484,7 +481,7 @@ impl Attempt {
 }
 
 /// Attempts the admin operation that `fault` describes. Other faults are skipped.
-pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) -> Attempt {
+pub(crate) async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) -> Attempt {
     match *fault {
         Fault::Add if cluster.active_nodes().len() < 8 => {
             Attempt::from_response(&cluster.add().await, "a node joined")

@@ -2,7 +2,7 @@
 //!
 //! A [`Fault`] is plain data: a [`Kind`] with its parameters, which usually include a target
 //! ([`FaultTarget`]). The [`plan`](crate::sim::plan) schedules faults, and the
-//! [`nemesis`](crate::sim::nemesis) injects them.
+//! nemesis injects them.
 
 use std::{fmt, str::FromStr, time::Duration};
 

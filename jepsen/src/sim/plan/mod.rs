@@ -12,13 +12,13 @@
 //! - Every fault ends within the safety phase.
 //! - The generated limits form a valid [`Config`].
 
-pub mod fault;
+pub(crate) mod fault;
 pub(crate) mod habits;
 pub(crate) mod operator_action;
-pub mod shrink;
+pub(crate) mod shrink;
 pub mod slow;
 pub(crate) mod trigger;
-pub mod variation;
+pub(crate) mod variation;
 
 use std::{ops::Range, time::Duration};
 

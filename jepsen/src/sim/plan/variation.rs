@@ -32,7 +32,7 @@ fn is_variation(seed: u64) -> bool {
 }
 
 /// Returns the root seed of a variation. Any other seed is its own root.
-pub fn root(seed: u64) -> u64 {
+pub(crate) fn root(seed: u64) -> u64 {
     if is_variation(seed) { (seed - VARIATION_BASE) / MUTATION_SPACE } else { seed }
 }
 
@@ -43,7 +43,7 @@ fn mutation_slots() -> impl Iterator<Item = u64> {
 
 /// Appends mutation number `mutation` (1 to 99) to `seed`. Returns `None` if the result cannot be
 /// encoded.
-pub fn of(seed: u64, mutation: u64) -> Option<u64> {
+pub(crate) fn of(seed: u64, mutation: u64) -> Option<u64> {
     let seed = match is_variation(seed) {
         true => seed,
         false => (seed < ROOT_SEED_LIMIT).then(|| VARIATION_BASE + seed * MUTATION_SPACE)?,

@@ -248,28 +248,9 @@ fn coverage_point(event: &Observation) -> Option<&'static str> {
 }
 
 /// Executes a plan and checks the result. `log` receives the lines of the event trace.
-pub fn run<S: StateMachine>(
-    plan: &Plan,
-    suite: &Suite<S>,
-    bug: Option<Bug>,
-    log: Option<Box<dyn FnMut(String)>>,
-) -> RunResult {
-    run_from(None, plan, suite, bug, log)
-}
-
-/// Like [`run`], but starts the cluster on the old application version `old_version`, if given.
-pub fn run_from<S: StateMachine>(
-    old_version: Option<OldVersion<S>>,
-    plan: &Plan,
-    suite: &Suite<S>,
-    bug: Option<Bug>,
-    log: Option<Box<dyn FnMut(String)>>,
-) -> RunResult {
-    run_inspected(old_version, None, plan, suite, bug, log, &|_, _| {})
-}
-
-/// Like [`run_from`], but runs `extra_step` before the safety phase, and calls `inspect` on a run
-/// that has passed all checks.
+///
+/// Starts the cluster on `old_version` if given, runs `extra_step` before the safety phase, and
+/// calls `inspect` on a run that has passed all checks.
 pub(super) fn run_inspected<S: StateMachine>(
     old_version: Option<OldVersion<S>>,
     extra_step: Option<&dyn ExtraSteps<S>>,

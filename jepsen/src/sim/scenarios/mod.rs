@@ -16,7 +16,7 @@ pub(crate) mod frequent_restarts;
 pub(crate) mod join;
 pub(crate) mod large_values;
 pub(crate) mod lasting_faults;
-pub mod operator_fuzz;
+pub(crate) mod operator_fuzz;
 pub(crate) mod overload;
 pub(crate) mod partial_network;
 pub(crate) mod paused_timers;

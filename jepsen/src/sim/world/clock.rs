@@ -51,11 +51,6 @@ impl Clock {
         at
     }
 
-    /// Returns the clock's speed relative to global time.
-    pub fn rate(&self) -> f64 {
-        self.rate
-    }
-
     fn has_nominal_rate(&self) -> bool {
         (self.rate - 1.0).abs() < f64::EPSILON
     }

@@ -17,15 +17,15 @@
 //! - Killing a host removes all its tasks and timer callbacks in one step.
 
 pub(crate) mod bug_kind;
-pub mod clock;
+pub(crate) mod clock;
 pub mod disk;
 mod executor;
 pub mod log;
-pub mod network;
-pub mod observation;
-pub mod pair_coverage;
+pub(crate) mod network;
+pub(crate) mod observation;
+pub(crate) mod pair_coverage;
 pub(crate) mod panics;
-pub mod runtime;
+pub(crate) mod runtime;
 mod settings;
 
 use std::{

@@ -14,7 +14,7 @@ use std::{
 use crate::sim::world;
 
 /// Two coverage points, of which the second was hit during the first or within a second of its end.
-pub type Pair = (&'static str, &'static str);
+pub(crate) type Pair = (&'static str, &'static str);
 
 const PAIR_WINDOW: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// The record of one position in the applied order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub(crate) struct Step {
     /// The operation number, if a node has been observed applying this position.
     pub command: Option<u64>,
     /// A hash of all commands and responses so far, in order.
@@ -17,7 +17,7 @@ pub struct Step {
 
 /// The applied commands by position, starting at 1.
 #[derive(Clone, Debug, Default)]
-pub struct AppliedOrder {
+pub(crate) struct AppliedOrder {
     steps: BTreeMap<u64, Step>,
     positions: BTreeMap<u64, u64>,
 }
@@ -36,12 +36,12 @@ impl AppliedOrder {
     }
 
     /// Returns the record of `position`.
-    pub fn step(&self, position: u64) -> Option<Step> {
+    pub(crate) fn step(&self, position: u64) -> Option<Step> {
         self.steps.get(&position).copied()
     }
 
     /// Returns the position at which `command` was first applied.
-    pub fn position(&self, command: u64) -> Option<u64> {
+    pub(crate) fn position(&self, command: u64) -> Option<u64> {
         self.positions.get(&command).copied()
     }
 }

@@ -25,7 +25,7 @@ use crate::sim::world::observation::{Host, LoggedEntry, Observation};
 
 /// An entry that some node has reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommittedEntry {
+pub(crate) struct CommittedEntry {
     /// The entry's log ID.
     pub id: LogId,
     /// A hash of the entry's payload.
@@ -38,7 +38,7 @@ pub struct CommittedEntry {
 
 /// The observed state of one node.
 #[derive(Clone, Debug, Default)]
-pub struct NodeModel {
+pub(crate) struct NodeModel {
     alive: bool,
     log: LogImage,
     durable: LogImage,
@@ -55,37 +55,32 @@ pub struct NodeModel {
 
 impl NodeModel {
     /// Whether the node's process is running.
-    pub fn alive(&self) -> bool {
+    pub(crate) fn alive(&self) -> bool {
         self.alive
     }
 
     /// Returns the node's current log, or that of its last process if the node is down.
-    pub fn log(&self) -> &LogImage {
+    pub(crate) fn log(&self) -> &LogImage {
         &self.log
     }
 
-    /// Returns the log as of the last fsync.
-    pub fn durable(&self) -> &LogImage {
-        &self.durable
-    }
-
     /// Returns the highest vote acknowledged as durable since the disk was last wiped.
-    pub fn promised_vote(&self) -> Option<Vote> {
+    pub(crate) fn promised_vote(&self) -> Option<Vote> {
         self.acknowledged.vote
     }
 
     /// Returns the last entry that was acknowledged as durable and has not been truncated.
-    pub fn promised_last(&self) -> Option<LogId> {
+    pub(crate) fn promised_last(&self) -> Option<LogId> {
         self.acknowledged.last
     }
 
     /// Returns the last log index in the node's latest snapshot.
-    pub fn snapshot(&self) -> Option<u64> {
+    pub(crate) fn snapshot(&self) -> Option<u64> {
         self.snapshot
     }
 
     /// Returns the last entry that the node has committed since the disk was last wiped.
-    pub fn committed(&self) -> Option<LogId> {
+    pub(crate) fn committed(&self) -> Option<LogId> {
         self.committed
     }
 
@@ -178,7 +173,7 @@ fn max_vote(one: Option<Vote>, other: Option<Vote>) -> Option<Vote> {
 
 /// The observed logs of all nodes, and the entries and commands that they have agreed on.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterModel {
+pub(crate) struct ClusterModel {
     nodes: BTreeMap<Host, NodeModel>,
     committed: BTreeMap<u64, CommittedEntry>,
     /// The voter sets of every membership entry ever written, keyed by `(index, term)`.
@@ -188,32 +183,32 @@ pub struct ClusterModel {
 
 impl ClusterModel {
     /// Returns the state of `node`, if it has been observed.
-    pub fn account(&self, node: Host) -> Option<&NodeModel> {
+    pub(crate) fn account(&self, node: Host) -> Option<&NodeModel> {
         self.nodes.get(&node)
     }
 
     /// Returns the committed entry at `index`.
-    pub fn settled(&self, index: u64) -> Option<CommittedEntry> {
+    pub(crate) fn settled(&self, index: u64) -> Option<CommittedEntry> {
         self.committed.get(&index).copied()
     }
 
     /// Returns all committed entries, in order.
-    pub fn all_settled(&self) -> impl DoubleEndedIterator<Item = &CommittedEntry> {
+    pub(crate) fn all_settled(&self) -> impl DoubleEndedIterator<Item = &CommittedEntry> {
         self.committed.values()
     }
 
     /// Returns the last entry that any node has committed.
-    pub fn frontier(&self) -> Option<LogId> {
+    pub(crate) fn frontier(&self) -> Option<LogId> {
         self.committed.last_key_value().map(|(_, entry)| entry.id)
     }
 
     /// Returns the order of applied commands.
-    pub fn order(&self) -> &AppliedOrder {
+    pub(crate) fn order(&self) -> &AppliedOrder {
         &self.order
     }
 
     /// Returns the nodes that have made an entry durable, in their log or in a snapshot.
-    pub fn vouchers(&self, id: LogId, hash: u64) -> BTreeSet<Host> {
+    pub(crate) fn vouchers(&self, id: LogId, hash: u64) -> BTreeSet<Host> {
         let persisted =
             self.nodes.iter().filter(|(_, node_model)| node_model.has_persisted(id, hash));
         persisted.map(|(node, _)| *node).collect()
@@ -221,7 +216,7 @@ impl ClusterModel {
 
     /// Returns the voter sets in effect at `index` in the log of `node`. They come from the latest
     /// membership entry up to `index` that the log contains, or that was committed and purged.
-    pub fn voters(&self, node: Host, index: u64) -> Option<&[BTreeSet<Host>]> {
+    pub(crate) fn voters(&self, node: Host, index: u64) -> Option<&[BTreeSet<Host>]> {
         let log = self.account(node)?.log();
         let is_in_log = |id: LogId| {
             if log.purged(id.index) {
@@ -242,11 +237,6 @@ impl ClusterModel {
         after.filter(move |((_, term), _)| *term >= id.term).map(|(_, voters)| voters.as_slice())
     }
 
-    /// Returns the voter sets of every membership entry that any node has written after `index`.
-    pub fn voters_after(&self, index: u64) -> impl Iterator<Item = &[BTreeSet<Host>]> {
-        self.voters_following(LogId { term: 0, index })
-    }
-
     /// Like [`vouchers`](Self::vouchers), but without the disks that have been wiped since.
     pub(super) fn holders(&self, id: LogId, hash: u64) -> BTreeSet<Host> {
         let holders = self.nodes.iter().filter(|(_, it)| it.durable.covers_content(id, hash));
@@ -258,7 +248,7 @@ impl ClusterModel {
     /// # Errors
     /// Fails if the observation contradicts earlier ones, which indicates a bug in the simulated
     /// disk or its instrumentation.
-    pub fn observe(&mut self, observation: &Observation) -> Result<(), String> {
+    pub(crate) fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Started { node, state, log } => {
                 self.record_memberships(log);
@@ -380,7 +370,7 @@ mod tests {
             synced(1, id(1, 2)),
         ]);
         let durable =
-            |model: &ClusterModel| model.account(1).unwrap().durable().entry(1).unwrap().term;
+            |model: &ClusterModel| model.account(1).unwrap().durable.entry(1).unwrap().term;
         assert_eq!(durable(&model), 1);
         assert_eq!(model.account(1).unwrap().log().entry(1).unwrap().term, 2);
         model.observe(&synced(1, id(2, 1))).unwrap();
@@ -420,7 +410,7 @@ mod tests {
         let new = [BTreeSet::from([1, 2])];
         assert_eq!(model.voters(1, 1), Some(old.as_slice()));
         assert_eq!(model.voters(1, 2), Some(new.as_slice()));
-        assert_eq!(model.voters_after(1).count(), 1);
+        assert_eq!(model.voters_following(LogId { term: 0, index: 1 }).count(), 1);
         model.observe(&truncated(1, Some(id(1, 1)))).unwrap();
         assert_eq!(model.voters(1, 2), Some(old.as_slice()));
     }

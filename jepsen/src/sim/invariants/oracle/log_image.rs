@@ -16,7 +16,7 @@ use crate::sim::world::observation::LoggedEntry;
 
 /// The term and payload hash of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntrySummary {
+pub(crate) struct EntrySummary {
     /// The term of the leader that created the entry.
     pub term: u64,
     /// A hash of the entry's payload.
@@ -25,7 +25,7 @@ pub struct EntrySummary {
 
 /// One mutation of a log. Appends are split by entry, because an fsync may cover only part of one.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Write {
+pub(crate) enum Write {
     /// Saves a vote.
     Vote(Vote),
     /// Appends an entry with the given payload hash.
@@ -59,7 +59,7 @@ impl Write {
 
 /// A model of the contents of one log.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct LogImage {
+pub(crate) struct LogImage {
     state: LogState,
     entries: BTreeMap<u64, EntrySummary>,
 }
@@ -92,34 +92,37 @@ impl LogImage {
     }
 
     /// Returns the log's metadata. The commit position is not updated after startup.
-    pub fn state(&self) -> &LogState {
+    pub(crate) fn state(&self) -> &LogState {
         &self.state
     }
 
     /// Returns the entry at `index`, unless it is missing or purged.
-    pub fn entry(&self, index: u64) -> Option<EntrySummary> {
+    pub(crate) fn entry(&self, index: u64) -> Option<EntrySummary> {
         self.entries.get(&index).copied()
     }
 
     /// Returns the entries up to and including `index`, in order.
-    pub fn upto(&self, index: u64) -> impl DoubleEndedIterator<Item = (LogId, EntrySummary)> {
+    pub(crate) fn upto(
+        &self,
+        index: u64,
+    ) -> impl DoubleEndedIterator<Item = (LogId, EntrySummary)> {
         self.entries
             .range(..=index)
             .map(|(index, entry)| (LogId { term: entry.term, index: *index }, *entry))
     }
 
     /// Whether the entry at `index` has been purged.
-    pub fn purged(&self, index: u64) -> bool {
+    pub(crate) fn purged(&self, index: u64) -> bool {
         self.state.purged.is_some_and(|purged| purged.index >= index)
     }
 
     /// Whether the log contains the entry `id`, or has purged its index.
-    pub fn covers(&self, id: LogId) -> bool {
+    pub(crate) fn covers(&self, id: LogId) -> bool {
         self.purged(id.index) || self.entry(id.index).is_some_and(|entry| entry.term == id.term)
     }
 
     /// Like [`covers`](Self::covers), but also compares the payload hash.
-    pub fn covers_content(&self, id: LogId, hash: u64) -> bool {
+    pub(crate) fn covers_content(&self, id: LogId, hash: u64) -> bool {
         self.purged(id.index) || self.entry(id.index) == Some(EntrySummary { term: id.term, hash })
     }
 }

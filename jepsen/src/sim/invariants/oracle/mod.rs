@@ -34,12 +34,8 @@ use std::{fmt, time::Duration};
 
 use sixbells::storage::Vote;
 
+pub(crate) use self::cluster_model::{ClusterModel, CommittedEntry, NodeModel};
 pub(crate) use self::state_machine_safety::NOT_DETERMINISTIC;
-pub use self::{
-    applied_order::{AppliedOrder, Step},
-    cluster_model::{ClusterModel, CommittedEntry, NodeModel},
-    log_image::{EntrySummary, LogImage, Write},
-};
 use self::{
     commit_safety::CommitSafety, durability::Durability, election_safety::ElectionSafety,
     exactly_once::ExactlyOnce, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
@@ -48,7 +44,7 @@ use self::{
 use crate::sim::world::observation::{Observation, Replica};
 
 /// A checker for one invariant that must hold throughout a run.
-pub trait Oracle: fmt::Debug {
+pub(crate) trait Oracle: fmt::Debug {
     /// Returns the oracle's name in violations and coverage reports.
     fn name(&self) -> &'static str;
 
@@ -90,11 +86,11 @@ impl fmt::Display for Violation {
 }
 
 /// The oracle name for contradictions that the [`ClusterModel`] detects.
-pub const LEDGER: &str = "ledger";
+pub(crate) const LEDGER: &str = "ledger";
 
 /// All oracles, and the model of the cluster that they share.
 #[derive(Debug)]
-pub struct OracleSet {
+pub(crate) struct OracleSet {
     model: ClusterModel,
     oracles: Vec<Box<dyn Oracle>>,
     violation: Option<Violation>,
@@ -119,7 +115,7 @@ impl Default for OracleSet {
 impl OracleSet {
     /// Passes an observation made at simulated time `at` to every oracle. Observations after the
     /// first violation are ignored, because the cluster's state is already invalid.
-    pub fn observe(&mut self, at: Duration, observation: &Observation) {
+    pub(crate) fn observe(&mut self, at: Duration, observation: &Observation) {
         if self.violation.is_some() {
             return;
         }
@@ -135,7 +131,7 @@ impl OracleSet {
     }
 
     /// Runs every oracle's final check, unless there has already been a violation.
-    pub fn finish(&mut self, at: Duration, members: &[Replica]) {
+    pub(crate) fn finish(&mut self, at: Duration, members: &[Replica]) {
         if self.violation.is_some() {
             return;
         }
@@ -148,12 +144,12 @@ impl OracleSet {
     }
 
     /// Returns the first violation, if any.
-    pub fn violation(&self) -> Option<&Violation> {
+    pub(crate) fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
     /// Returns each oracle's name and the number of checks that it performed.
-    pub fn coverage(&self) -> Vec<(&'static str, u64)> {
+    pub(crate) fn coverage(&self) -> Vec<(&'static str, u64)> {
         self.oracles.iter().map(|oracle| (oracle.name(), oracle.looked())).collect()
     }
 }

@@ -17,5 +17,3 @@ mod remediation;
 mod safety;
 pub(crate) mod scenario;
 mod uniqueness;
-
-pub use crate::sim::plan::operator_action::{Members, OperatorAction, Peers};

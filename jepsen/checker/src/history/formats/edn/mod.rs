@@ -92,15 +92,6 @@ impl<'a> EdnReader<'a> {
         Ok(Some((line, self.form(0)?)))
     }
 
-    /// Consumes an opening `[`, and returns whether there was one. [`Self::next_item`] then yields
-    /// the elements one at a time, so that a large vector need not be built in memory.
-    pub fn enter_vector(&mut self) -> Result<bool, EdnError> {
-        self.skip_whitespace(0)?;
-        self.closing_bracket = b']';
-        self.opening_offset = self.offset;
-        Ok(self.take_if(b'['))
-    }
-
     /// Consumes an opening `[` or `(`, if there is one, and returns the matching closing bracket.
     pub(crate) fn enter_sequence(&mut self) -> Result<Option<u8>, EdnError> {
         self.skip_whitespace(0)?;
