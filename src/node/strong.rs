@@ -102,7 +102,7 @@ impl<R: Runtime> NodeControl for Strong<R> {
 
     fn fault(&self) -> Option<CodedError> {
         let text = self.ctx.state.panic.append_to(self.health.status().fault?);
-        Some(self.lifecycle.fault_code().with_message(text))
+        Some(self.ctx.fault_code().with_message(text))
     }
 
     fn is_busy(&self) -> bool {

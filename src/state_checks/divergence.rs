@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 
 use crate::{
     encoding::payload::field_hashes::{differing_field, in_field},
-    error::{CodedError, Error, ErrorCode, StartError, legacy_messages::DIVERGED},
+    error::{CodedError, Error, ErrorCode, StartError},
     runtime::Runtime,
     status::state_hash::StateHash,
     storage::{Disk, markers::divergence_marker::DivergenceMarker},
@@ -26,6 +26,10 @@ use crate::{
     },
     types::{ids::NodeId, quorum::is_joint_majority},
 };
+
+/// The likely causes of a divergence. The caller continues the sentence after "a HashMap".
+pub(crate) const DIVERGED: &str = "`apply` is not deterministic, or equal states are serialized \
+    differently: look for a clock, a random number, IO, a static variable, or a HashMap";
 
 /// How long to wait for a peer or the disk. It is short because a diverged node keeps serving
 /// requests until the wait ends.
@@ -62,7 +66,6 @@ impl Divergence<'_> {
             Some((node, hash)) => (*node, differing_field(&local.fields, &hash.fields)),
             None => (winner, String::new()),
         };
-        // `DIVERGED` lists the likely causes, and ends in "or a HashMap".
         let reason = format!(
             "after {position}, this node's state differs from that of node {node}{}; {DIVERGED} \
              that `apply` iterates over. A `Slab` or `SlotMap` hands out other keys after a \
@@ -90,7 +93,7 @@ impl Divergence<'_> {
     }
 }
 
-/// Asks a peer for its state hash at `index`. An older build responds with `Refused`.
+/// Asks a peer for its state hash at `index`.
 pub(crate) async fn fetch_state_hash(
     transport: &dyn Transport,
     node: NodeId,

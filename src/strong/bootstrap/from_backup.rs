@@ -25,7 +25,6 @@ use crate::{
     storage::{data_dir, markers},
     strong::{
         raft::{
-            errors,
             state::ReplicatedState,
             state_machine::to_snapshot,
             types::{FICTITIOUS_LEADER, TypeConfig, log_id_to_raft},
@@ -139,7 +138,7 @@ impl<R: Runtime> Bootstrap<R> {
         let vote = VoteOf::<TypeConfig<R>>::new_committed(term, FICTITIOUS_LEADER);
         let snapshot = to_snapshot::<R>(file).map_err(io_error)?;
         let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
-        let installed = installed.map_err(|e| errors::stopped(&e))?;
+        let installed = installed.map_err(|e| self.ctx.raft_stopped(&e))?;
         if installed.vote != vote {
             return Err(Error::Unavailable(
                 "another member became leader during the restore".into(),

@@ -6,7 +6,7 @@ use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver};
 
 use super::{NodeContext, liveness::leader_timeout};
 use crate::{
-    error::{CodedError, Error, ErrorCode, legacy_messages::REMOVED},
+    error::{CodedError, Error, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,
@@ -158,8 +158,8 @@ impl<R: Runtime> NodeContext<R> {
             None => "Move its data directory aside",
         };
         ErrorCode::Removed.with_message(format!(
-            "node {} {REMOVED}. {remedy}. If a forced recovery removed the node, the directory may \
-             hold writes that the cluster is missing",
+            "node {} was removed from the cluster. {remedy}. If a forced recovery removed the node, \
+             the directory may hold writes that the cluster is missing",
             self.identity.node
         ))
     }

@@ -21,7 +21,7 @@ use std::{
 };
 
 use futures_util::future::{Either, select};
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{async_runtime::watch::WatchReceiver, errors::Fatal};
 use tokio::sync::oneshot;
 
 use self::{
@@ -30,7 +30,7 @@ use self::{
 };
 use super::{
     Raft,
-    raft::{errors, state::SharedState},
+    raft::{errors, state::SharedState, types::TypeConfig},
     shared::{
         clock::ClusterClock,
         compaction::Compaction,
@@ -48,7 +48,7 @@ use crate::{
     admission::schema_registry::SchemaRegistry,
     config::Config,
     encoding::payload::Encoding,
-    error::Error,
+    error::{Error, ErrorCode},
     machine::erased::MachineVtable,
     runtime::{Runtime, spawner::NodeSpawner},
     status::health::DISK_STALL_TIMEOUT,
@@ -125,8 +125,28 @@ impl<R: Runtime> NodeContext<R> {
         }
         match &self.raft.metrics().borrow_watched().running_state {
             Ok(()) => Ok(()),
-            Err(fatal) => Err(errors::stopped(fatal)),
+            Err(fatal) => Err(self.raft_stopped(fatal)),
         }
+    }
+
+    /// The code of the error that stopped this node. It is tracked separately because openraft
+    /// keeps only the message.
+    pub(crate) fn fault_code(&self) -> ErrorCode {
+        let table_fault = self.state.checkpointer.fatal_error().map(|reason| reason.code());
+        // Return the first specific code from the state machine, the tables or the log.
+        let mut codes =
+            [self.state.fault_code(), table_fault, self.stats.disk_fault()].into_iter().flatten();
+        codes.find(|code| *code != ErrorCode::Unknown).unwrap_or(ErrorCode::Unknown)
+    }
+
+    /// Builds a `Stopped` error with the code of this node's fault.
+    pub(super) fn stopped_error(&self, reason: String) -> Error {
+        Error::stopped(self.fault_code().with_message(reason))
+    }
+
+    /// Returns the error for a request that failed because Raft has stopped.
+    pub(super) fn raft_stopped(&self, fatal: &Fatal<TypeConfig<R>>) -> Error {
+        self.stopped_error(errors::describe_fatal(fatal))
     }
 
     /// Unwraps a result from the proposal queue, mapping a closed channel to `Stopped`.

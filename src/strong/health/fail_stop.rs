@@ -11,7 +11,6 @@
 //!   can report it once the process is gone.
 
 use std::{
-    fmt,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -20,7 +19,7 @@ use futures_util::future::join_all;
 use openraft::errors::RaftError;
 
 use crate::{
-    error::{CodedError, Error, ErrorCode, panic::task_panicked},
+    error::{CodedError, Error, panic::task_panicked},
     runtime::{self, Runtime, supervisor::log_without_panic},
     state_checks::state_hash::StateHashes,
     strong::{
@@ -97,25 +96,9 @@ impl<R: Runtime> Lifecycle<R> {
             .is_some()
     }
 
-    /// The code of the error that stopped this node. It is tracked separately because openraft
-    /// keeps only the message.
-    pub(crate) fn fault_code(&self) -> ErrorCode {
-        let table_fault = self.ctx.state.checkpointer.fatal_error().map(|reason| reason.code());
-        // Return the first specific code from the state machine, the tables or the log.
-        let mut codes = [self.ctx.state.fault_code(), table_fault, self.ctx.stats.disk_fault()]
-            .into_iter()
-            .flatten();
-        codes.find(|code| *code != ErrorCode::Unknown).unwrap_or(ErrorCode::Unknown)
-    }
-
-    /// Builds the error that tells a peer why this node has stopped.
-    fn stopped_error(&self, reason: &dyn fmt::Display) -> Error {
-        Error::from_coded(Error::Stopped, self.fault_code().with_message(reason.to_string()))
-    }
-
     /// Returns the error that tells a peer why Raft has stopped on this node.
     pub(crate) fn raft_stopped(&self, error: RaftError<TypeConfig<R>>) -> Error {
-        self.stopped_error(&errors::describe_fatal(&errors::into_fatal(error)))
+        self.ctx.raft_stopped(&errors::into_fatal(error))
     }
 
     /// Records the fault, then stops Raft and closes the node in the background.
@@ -186,7 +169,7 @@ impl<R: Runtime> Lifecycle<R> {
 
     /// Returns the stop reason, as an error for a peer, if this node has failed.
     pub(crate) fn ensure_not_failed(&self) -> Result<(), Error> {
-        self.ctx.state.fault().map_or(Ok(()), |reason| Err(self.stopped_error(&reason)))
+        self.ctx.state.fault().map_or(Ok(()), |reason| Err(self.ctx.stopped_error(reason)))
     }
 
     /// Stops serving requests and signals the background tasks to exit. Does not wait for them.

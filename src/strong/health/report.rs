@@ -115,7 +115,7 @@ impl<R: Runtime> HealthMonitor<R> {
             is_misplaced: has_stale_address,
             recovery: self.report_cache.suggested_recovery().filter(|_| is_leaderless),
             // The error code of the fault.
-            fault_fact: status.fault.as_ref().map(|_| self.lifecycle.fault_code()),
+            fault_fact: status.fault.as_ref().map(|_| self.ctx.fault_code()),
             heard: self.ctx.stats.recently_pinged_by(),
             // One statistics sample per second.
             seconds: self.ctx.stats.samples(),

@@ -71,7 +71,12 @@ impl<R: Runtime> LeaderService<R> {
         // Injected bug `TransferForgotten`: never start the transfer.
         if !bug_injected(Bug::TransferForgotten) {
             let transfer = self.end_leader_tasks().await;
-            self.ctx.raft.trigger().transfer_leader(to).await.map_err(|e| errors::stopped(&e))?;
+            self.ctx
+                .raft
+                .trigger()
+                .transfer_leader(to)
+                .await
+                .map_err(|e| self.ctx.raft_stopped(&e))?;
             transfer.mark_started();
         }
 

@@ -25,11 +25,6 @@ pub(crate) fn describe_fatal<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> String
     }
 }
 
-/// Returns the error for a request that failed because Raft has stopped.
-pub(crate) fn stopped<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> Error {
-    Error::Stopped(describe_fatal(fatal))
-}
-
 /// Converts openraft's redirect into `NotLeader`, with the leader's ID and address if known.
 pub(crate) fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
     let ForwardToLeader { leader_id, leader_node, .. } = forward;

@@ -22,7 +22,6 @@ use super::{
     wire::AppendReply,
 };
 use crate::{
-    error::legacy_messages::ENTRIES_LOST,
     runtime::{Runtime, sync::Mutex},
     types::ids::{LogId, NodeId},
     why::warnings::{WarningKind, Warnings},
@@ -101,10 +100,11 @@ impl<R: Runtime> MatchIndexGuard<R> {
 /// A member is missing an entry that it had acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "node {member} {ENTRIES_LOST}, including entry {entry}. Its data directory is an older copy or \
-     is corrupt. Check that the right volume is mounted. The node cannot rejoin with this \
-     directory, so replace it with a new node that has an empty data directory and a new ID. Move \
-     the old directory aside. A replica takes a new ID by itself when it restarts empty"
+    "node {member} has lost entries that it had acknowledged, including entry {entry}. Its data \
+     directory is an older copy or is corrupt. Check that the right volume is mounted. The node \
+     cannot rejoin with this directory, so replace it with a new node that has an empty data \
+     directory and a new ID. Move the old directory aside. A replica takes a new ID by itself when \
+     it restarts empty"
 )]
 pub(crate) struct LogRegression {
     pub(crate) member: u64,

@@ -178,7 +178,7 @@ impl<R: Runtime> ReadBarrier<R> {
         };
         match R::timeout_at(deadline, self.ctx.raft.get_read_log_id(policy)).await {
             Ok(Ok((read_index, _applied))) => Ok(types::log_id_from_raft::<R>(read_index.log_id())),
-            Ok(Err(error)) => Err(read_error(error)),
+            Ok(Err(error)) => Err(read_error(&self.ctx, error)),
             Err(_elapsed) => Err(Error::NotLeader { leader: None }),
         }
     }
@@ -239,6 +239,7 @@ impl<R: Runtime> ReadBarrier<R> {
 }
 
 fn read_error<R: Runtime>(
+    ctx: &NodeContext<R>,
     error: RaftError<TypeConfig<R>, LinearizableReadError<TypeConfig<R>>>,
 ) -> Error {
     match error {
@@ -246,6 +247,6 @@ fn read_error<R: Runtime>(
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
             Error::NotLeader { leader: None }
         }
-        RaftError::Fatal(fatal) => errors::stopped(&fatal),
+        RaftError::Fatal(fatal) => ctx.raft_stopped(&fatal),
     }
 }

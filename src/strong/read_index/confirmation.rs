@@ -30,10 +30,7 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     status::strong::Member,
-    strong::{
-        context::NodeContext,
-        raft::{errors, types::log_id_from_raft},
-    },
+    strong::{context::NodeContext, raft::types::log_id_from_raft},
     types::ids::LogId,
 };
 
@@ -58,7 +55,7 @@ impl Confirmation {
     /// Reads this node's current term.
     pub(super) async fn from_raft<R: Runtime>(ctx: &NodeContext<R>) -> Result<Self, Error> {
         let term = ctx.raft.with_raft_state(|state| state.vote_ref().leader_id.term).await;
-        let term = term.map_err(|fatal| errors::stopped(&fatal))?;
+        let term = term.map_err(|fatal| ctx.raft_stopped(&fatal))?;
         Ok(Self { node_id: ctx.identity.node, disk_id: ctx.identity.disk, term })
     }
 

@@ -22,7 +22,7 @@ use openraft::{
 
 use crate::{
     encoding::shared_bytes,
-    error::{Error, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     runtime::Runtime,
     status::health::DISK_STALL_TIMEOUT,
     strong::{
@@ -230,6 +230,6 @@ impl<R: Runtime> RaftRpcHandler<R> {
         }
         let log = self.ctx.log.upgrade().ok_or_else(|| Error::Stopped(SHUT_DOWN.into()))?;
         let flushed = wait_durable(move |done| log.append(Vec::new(), done)).await;
-        flushed.map_err(|error| Error::Stopped(error.to_string()))
+        flushed.map_err(|error| Error::stopped(CodedError::from_io(&error)))
     }
 }

@@ -94,7 +94,7 @@ impl<R: Runtime> SnapshotService<R> {
             let store = store.clone();
             Box::pin(async { store })
         });
-        store.await.map_err(|e| errors::stopped(&e))
+        store.await.map_err(|e| self.ctx.raft_stopped(&e))
     }
 
     /// Opens a snapshot that covers `must_cover` or, if that is `None`, every acknowledged write.
@@ -195,7 +195,7 @@ impl<R: Runtime> SnapshotService<R> {
     /// on-disk tables is first written out to one.
     async fn current_snapshot_file(&self) -> Result<Option<SnapshotFile>, Error> {
         let current = self.ctx.raft.get_snapshot().await;
-        let current = current.map_err(|e| errors::stopped(&errors::into_fatal(e)))?;
+        let current = current.map_err(|e| self.ctx.raft_stopped(&errors::into_fatal(e)))?;
         let Some(file) = current.map(|current| current.snapshot) else { return Ok(None) };
         if file.has_file() {
             return Ok(Some(file));

@@ -20,7 +20,7 @@ use super::SnapshotService;
 use crate::{
     error::Error,
     runtime::{Instant, Runtime},
-    strong::raft::{errors, state::StateSummary},
+    strong::raft::state::StateSummary,
     types::ids::{LogId, LogIndex, NodeId},
 };
 
@@ -112,6 +112,6 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// openraft stops sending these entries at once, even if it postpones their removal.
     async fn purge_start_of_log(&self) -> Result<(), Error> {
-        self.ctx.raft.trigger().purge_log(FIRST_INDEX).await.map_err(|e| errors::stopped(&e))
+        self.ctx.raft.trigger().purge_log(FIRST_INDEX).await.map_err(|e| self.ctx.raft_stopped(&e))
     }
 }

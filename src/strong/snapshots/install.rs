@@ -15,7 +15,7 @@ use openraft::{alias::VoteOf, async_runtime::watch::WatchReceiver, raft::AppendE
 
 use super::SnapshotService;
 use crate::{
-    error::{Error, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     runtime::{
         Runtime, low_priority,
         test_hooks::{
@@ -93,6 +93,7 @@ impl<R: Runtime> SnapshotService<R> {
         // many, let the apply loop load the snapshot now and skip them.
         let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
 
+        let stopped = |error: io::Error| Error::stopped(CodedError::from_io(&error));
         let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
         // In simulation, delay the install to expose races.
         if buggify(BuggifyPoint::InstallWaits) {
@@ -106,7 +107,7 @@ impl<R: Runtime> SnapshotService<R> {
         // Remove the temporary file. This does nothing if the snapshot was installed.
         let discarded = R::blocking(move || file.discard()).await;
         discarded.and_then(|discarded| discarded).map_err(stopped)?;
-        let response = installed.map_err(|e| errors::stopped(&e))?;
+        let response = installed.map_err(|e| self.ctx.raft_stopped(&e))?;
         Ok(SnapshotReply::Done(response.vote))
     }
 
@@ -126,7 +127,7 @@ impl<R: Runtime> SnapshotService<R> {
         };
         // A rejection means that this node is in a later term, which serves as well.
         let reply = self.ctx.raft.append_entries(heartbeat).await;
-        reply.map(drop).map_err(|e| errors::stopped(&errors::into_fatal(e)))
+        reply.map(drop).map_err(|e| self.ctx.raft_stopped(&errors::into_fatal(e)))
     }
 
     /// Decodes a snapshot ahead of openraft, for which a decode error is fatal, and persists it
@@ -176,8 +177,4 @@ impl<R: Runtime> SnapshotService<R> {
         });
         persisted.await?
     }
-}
-
-fn stopped(error: impl std::fmt::Display) -> Error {
-    Error::Stopped(error.to_string())
 }
