@@ -99,8 +99,8 @@ pub(crate) struct LeaderTaskRun {
 }
 
 impl LeaderTaskRun {
-    /// Starts a run. The fencing token defaults to the term, which is what older builds use. The
-    /// caller may replace it with a token allocated through the log.
+    /// Starts a run. The fencing token is the term, until the caller replaces it with the token
+    /// that the log assigns.
     pub(crate) fn new(term: u64) -> Self {
         Self { term, fencing_token: term, is_active: Arc::new(AtomicBool::new(true)) }
     }

@@ -9,7 +9,7 @@
 //! - A task starts after a read barrier, so a majority has confirmed the leader, and the state
 //!   includes everything that earlier leaders committed.
 //! - Each task starts with a log entry, which gives it a higher fencing token than all earlier
-//!   tasks. This requires every member to support that entry.
+//!   tasks.
 //! - A task's writes are logged before the next task's start entry, or not at all. Across terms,
 //!   openraft checks the term when it appends. Within a term, the proposal queue rejects the writes
 //!   of an ended task.
@@ -17,10 +17,7 @@
 //!   new leader is elected. Tasks can overlap only if the old leader is paused or its clock is slow,
 //!   and their terms then tell them apart.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -37,38 +34,23 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     strong::context::liveness::last_quorum_ack,
-    transport::protocol_version::FENCING_TOKEN_PROTOCOL,
     types::ids::random_request_id,
 };
-
-/// How long after an election to wait for all live members to connect.
-const PEER_CONNECT_GRACE: Duration = Duration::from_secs(3);
 
 impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
-    pub(crate) async fn wait_for_leadership(self: &Arc<Self>) -> Option<LeaderTaskRun> {
+    pub(crate) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
         self.task_gate.ever_used_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
-        // Since when this node has been allowed to run a leader task, or `None` while it is not.
-        let mut leader_since = None;
         while self.ctx.ensure_running().is_ok() {
-            let now = R::Instant::now();
-            let deadline = now + self.ctx.config.request_timeout;
-            leader_since = self.leader_task_term().map(|_| leader_since.unwrap_or(now));
-            let wait_for_peers =
-                leader_since.is_some_and(|leader_since| now < leader_since + PEER_CONNECT_GRACE);
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
             if let Some(term) = self.leader_task_term()
                 && self.barrier.read_barrier(random_request_id::<R>(), deadline).await.is_ok()
             {
-                // A caller that is no longer polled must not hold the membership change lock.
-                let leadership = self.clone();
-                let run = self.ctx.spawner.run(async move {
-                    leadership.start_leader_task(term, wait_for_peers, deadline).await
-                });
-                let run = R::timeout_at(deadline, run).await;
+                let run = R::timeout_at(deadline, self.start_leader_task(term, deadline)).await;
                 if self.leader_task_term() == Some(term)
-                    && let Ok(Ok(Ok(run))) = run
+                    && let Ok(Ok(run)) = run
                 {
                     return Some(run);
                 }
@@ -79,15 +61,10 @@ impl<R: Runtime> LeaderService<R> {
         None
     }
 
-    /// Commits a leader task's start entry, which assigns its fencing token. While some member may
-    /// not support that entry, the token is the term, as it is in older builds.
-    ///
-    /// If `wait_for_peers` is set and some member's build is still unknown, this fails instead of
-    /// falling back to the term, so that the caller retries.
+    /// Commits a leader task's start entry, which assigns its fencing token.
     async fn start_leader_task(
         &self,
         term: u64,
-        wait_for_peers: bool,
         deadline: R::Instant,
     ) -> Result<LeaderTaskRun, Error> {
         let mut run = LeaderTaskRun::new(term);
@@ -95,24 +72,9 @@ impl<R: Runtime> LeaderService<R> {
         // version is committed, because it must precede all other proposals.
         self.version_gate.check_fence_and_ensure_version(deadline).await?;
 
-        // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.membership_change_lock.lock().await;
-        // A committed start entry proves that all members can decode one.
-        let tokens_enabled =
-            self.ctx.state.with_cached_summary(|summary| summary.fencing_token)? > 0;
-        let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
-        if !tokens_enabled && all_support.is_none() && wait_for_peers {
-            return Err(Error::Unavailable(
-                "the leader task cannot start yet, because the leader does not know \
-                 whether every member supports fencing tokens"
-                    .into(),
-            ));
-        }
-
-        let can_log_start = tokens_enabled || all_support == Some(true);
         // Injected bug `TokenRepeated`: skip the start entry, so that a task reuses a fencing
         // token.
-        if !can_log_start || bug_injected(Bug::TokenRepeated) {
+        if bug_injected(Bug::TokenRepeated) {
             // `LeaderTaskRun::new` has set the token to the term.
             return Ok(run);
         }

@@ -4,20 +4,13 @@ use std::{
     cell::{Cell, RefCell},
     future::pending,
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
     time::Duration,
 };
 
 use futures_util::future::{Either, join_all, select};
 use sixbells::{
-    Config, Error, Lead, Node, Role, StartError,
-    runtime::{AsyncRuntime, TokioRuntime},
-    transport::{
-        BoxFuture, CallError, Caller, HandshakeInfo, Lane, Message, Peer, Service, Transport,
-    },
+    Config, Error, Lead, Node, Role,
+    runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
 use crate::support::{Cluster, Command, Ledger, addr, eventually, sleep_secs};
@@ -147,83 +140,32 @@ async fn task_restarted_in_same_term_gets_higher_fencing_token() {
     select(pin!(join_all(tasks)), pin!(scenario)).await;
 }
 
-/// A transport that advertises protocol version 4, as an older build does.
-#[derive(Debug)]
-struct LegacyTransport(Arc<dyn Transport>);
-
-struct LegacyService(Arc<dyn Service>);
-
-impl Transport for LegacyTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        self.0.call(to, lane, request, timeout)
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.0.listen(Arc::new(LegacyService(service)))
-    }
-
-    fn close(&self) {
-        self.0.close();
-    }
-}
-
-impl Service for LegacyService {
-    fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
-        self.0.serve(request, remaining)
-    }
-
-    fn passport(&self) -> HandshakeInfo {
-        let mut passport = self.0.passport();
-        passport.reads = 4;
-        passport
-    }
-
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        self.0.admit(caller)
-    }
-}
-
-/// Older builds use the term as the fencing token. While such a member could still become leader,
-/// newer members must do so too, or the token would decrease when the older member takes over.
+/// After the restart, the leader has never heard from node 3, which must neither delay the
+/// cluster's first task nor let a second task in the same term reuse its token.
 #[tokio::test(start_paused = true)]
-async fn fencing_token_is_the_term_until_all_members_are_upgraded() {
-    let mut cluster = Cluster::new(3, Config::default());
-    let upgraded = Arc::new(AtomicBool::new(false));
-    let is_upgraded = upgraded.clone();
-    cluster.wrap_transport = Arc::new(move |id, inner| {
-        if id == 3 && !is_upgraded.load(Relaxed) { Arc::new(LegacyTransport(inner)) } else { inner }
-    });
-    cluster.start_all().await;
-    cluster.leader().await;
+async fn first_tasks_start_at_once_with_new_tokens_while_a_member_is_down() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    cluster.converged_value(0).await;
+    cluster.power_cut();
+    cluster.start_node(1).await;
+    cluster.start_node(2).await;
+    let leader = cluster.leader().await;
+    let started = <TokioRuntime as AsyncRuntime>::Instant::now();
+    let term = cluster.status(leader).term;
 
-    let mut last = 0;
-    for upgrade in [false, true] {
-        if upgrade {
-            upgraded.store(true, Relaxed);
-            cluster.crash(3).await;
-            cluster.start_node(3).await;
-            sleep_secs(5).await;
-        }
-        for _ in 0..2 {
-            cluster.node(1).transfer_leadership(2).await.unwrap();
-            cluster.node(2).transfer_leadership(1).await.unwrap();
-            let (tracker, term) = (&TaskTracker::default(), cluster.status(1).term);
-            let task = cluster.node(1).while_leading(|guard| tracker.run_task(1, guard));
-            let token = match select(pin!(task), pin!(tracker.wait_for_task(1))).await {
-                Either::Left(_) => panic!("the node has stopped"),
-                Either::Right((guard, _)) => guard.token(),
-            };
-            assert!(token > last, "{token} after {last}");
-            assert_eq!(token == term, !upgrade, "{token} in term {term}");
-            last = token;
-        }
+    let mut last = term;
+    for _ in 0..2 {
+        let tracker = &TaskTracker::default();
+        let task = cluster.node(leader).while_leading(|guard| tracker.run_task(leader, guard));
+        let token = match select(pin!(task), pin!(tracker.wait_for_task(leader))).await {
+            Either::Left(_) => panic!("the node has stopped"),
+            Either::Right((guard, _)) => guard.token(),
+        };
+        assert!(token > last, "{token} after {last}");
+        last = token;
     }
+    assert_eq!(cluster.status(leader).term, term);
+    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
 
 /// Runs `scenario` while the leader runs a leader task. The leader is moved out of `cluster.nodes`
