@@ -36,17 +36,6 @@ use crate::{
     why::warnings::WarningKind,
 };
 
-/// What the founders have reported about their builds.
-#[derive(Clone, Copy, Default)]
-pub(super) struct FounderBuilds {
-    /// Whether every build supports fencing tokens. If so, tokens continue from the new log index,
-    /// above any that the old cluster issued. Such a build also retains idempotency keys by age, so
-    /// the keys keep their ages.
-    pub(super) all_support_fencing: bool,
-    /// Whether a founder has another schema than this node.
-    pub(super) schemas_differ: bool,
-}
-
 impl<R: Runtime> Bootstrap<R> {
     /// Locks the backup that the cluster will be bootstrapped from, if a restore is pending.
     fn pending_restore(&self) -> MutexGuard<'_, Option<PendingRestore>> {
@@ -62,11 +51,12 @@ impl<R: Runtime> Bootstrap<R> {
         self.ctx.schemas.persist_inherited::<R>(self.ctx.identity.node).await
     }
 
-    /// Bootstraps the cluster with these members and the state from the backup.
+    /// Bootstraps the cluster with these members and the state from the backup. `schemas_differ`
+    /// says whether a founder has another schema than this node.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<NodeId, Member>,
-        builds: FounderBuilds,
+        schemas_differ: bool,
     ) -> Result<(), Error> {
         // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
         // fails, the next one reads the file again.
@@ -92,27 +82,17 @@ impl<R: Runtime> Bootstrap<R> {
 
         // The old cluster may never have run another founder's build. Only this node's lineage then
         // tells that founder that it would drop the fields of a later version.
-        if builds.schemas_differ {
+        if schemas_differ {
             applier = self.ctx.schemas.with_local_lineage(applier);
         }
 
-        // Only builds that support cluster time report their wall clock, so a sample from every
-        // member shows that all of them can decode timestamps.
-        if members
-            .keys()
-            .all(|node| *node == self.ctx.identity.node || self.ctx.clock.has_sample(*node))
-        {
-            applier.enable_time();
-        }
+        applier.enable_time();
 
         // Place the snapshot far beyond the backup's last entry, so that no index of the old
         // cluster is reused.
         let last = first_log_id_after_restore(backup_last, applier.time(), wall_clock_ms::<R>());
-        if builds.all_support_fencing {
-            applier.raise_fencing_token(last.index);
-        } else {
-            applier.forget_key_ages();
-        }
+        // Fencing tokens continue from there, above any that the old cluster issued.
+        applier.raise_fencing_token(last.index);
 
         let io_error = |e: io::Error| Error::Unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<NodeId>>()];

@@ -44,7 +44,6 @@ mod rules;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use self::{
-    from_backup::FounderBuilds,
     restore::PendingRestore,
     rules::{Coordination, Poll, Step},
 };
@@ -78,7 +77,7 @@ struct Progress<R: Runtime> {
     /// When this node started waiting for the other founders.
     waiting_since: R::Instant,
     coordination: Option<Coordination>,
-    founder_builds: FounderBuilds,
+    schemas_differ: bool,
 }
 
 /// When the next round of the bootstrap is due.
@@ -133,7 +132,7 @@ impl<R: Runtime> Bootstrap<R> {
         let mut progress = Progress {
             waiting_since: R::Instant::now(),
             coordination: None,
-            founder_builds: FounderBuilds::default(),
+            schemas_differ: false,
         };
 
         while !self.is_initialized() {
@@ -255,13 +254,8 @@ impl<R: Runtime> Bootstrap<R> {
             return NextRound::Soon;
         }
 
-        let mut probes = reports.iter().map(|(.., probe)| probe);
-        progress.founder_builds = FounderBuilds {
-            // Fencing tokens shipped together with the probe field `moved_peers`, so a build that
-            // reports that field supports them.
-            all_support_fencing: probes.clone().all(|probe| probe.moved_peers.is_some()),
-            schemas_differ: probes.any(|probe| self.schema_checker.has_other_schema(probe)),
-        };
+        progress.schemas_differ =
+            reports.iter().any(|(.., probe)| self.schema_checker.has_other_schema(probe));
 
         let exchanged = match self.inherit_history_of_backup().await {
             Ok(()) => self.schema_checker.exchange_founder_schemas(&reports).await,
@@ -291,7 +285,7 @@ impl<R: Runtime> Bootstrap<R> {
             return Ok(NextRound::Never);
         }
 
-        match self.bootstrap_from_backup(members, progress.founder_builds).await {
+        match self.bootstrap_from_backup(members, progress.schemas_differ).await {
             Ok(()) => {
                 self.finish_restore().await;
                 Ok(NextRound::Never)

@@ -1,8 +1,5 @@
 //! Polls the members' wall clocks for the [cluster clock](crate::strong::shared::clock), and
 //! enables cluster time.
-//!
-//! Older builds cannot decode timestamped entries, so entries get timestamps only once every member
-//! supports them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -93,8 +90,8 @@ impl<R: Runtime> ClockSync<R> {
         Some(self.ctx.clock.next_timestamp(self.ctx.uptime.now_us()))
     }
 
-    /// Samples the members' wall clocks, and returns whether all those polled support cluster time.
-    pub(crate) async fn sync_clocks(&self, wait_for: WaitFor) -> bool {
+    /// Samples the members' wall clocks.
+    pub(crate) async fn sync_clocks(&self, wait_for: WaitFor) {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -103,31 +100,21 @@ impl<R: Runtime> ClockSync<R> {
 
         let timeout = self.ctx.config.election_timeout.start;
         let peers = membership.nodes().filter(|(node, _)| **node != node_id);
-        let readers = self.ctx.reader_ids();
         let mut probes: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
                 let probe = R::timeout(timeout, self.prober.probe_member(*node, member)).await;
-                let supports_time = matches!(probe, Ok(Ok(probe)) if probe.wall_time_ms.is_some());
-                if !supports_time {
+                if !matches!(probe, Ok(Ok(_))) {
                     self.ctx.clock.mark_unreachable(*node);
                 }
-                // Every build that can be a reader supports cluster time.
-                supports_time || readers.contains(node)
             })
             .collect();
 
         let update_bounds =
             || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.uptime.now_us());
-        let mut all_support_time = true;
         // `update_bounds` returns whether a majority has been sampled.
-        while !(wait_for == WaitFor::Majority && update_bounds())
-            && let Some(supports_time) = probes.next().await
-        {
-            all_support_time &= supports_time;
+        while !(wait_for == WaitFor::Majority && update_bounds()) && probes.next().await.is_some() {
         }
-
         update_bounds();
-        all_support_time
     }
 
     /// Warns while cluster time runs at half speed.
@@ -144,25 +131,16 @@ impl<R: Runtime> ClockSync<R> {
         self.ctx.warnings.set(WarningKind::TimeAhead, text);
     }
 
-    /// Commits the first timestamp once every member supports cluster time and the members have
-    /// agreed on a cluster version. Runs on the leader.
-    pub(super) async fn enable_cluster_time(&self, all_support_time: bool) {
-        if !all_support_time
-            || self.ctx.state.cluster_time().is_some()
-            || self.ctx.state.version().is_none()
-        {
-            return;
-        }
-
-        // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.membership_change_lock.lock().await;
-        if !self.sync_clocks(WaitFor::All).await {
+    /// Commits the first timestamp of a cluster whose stored data has a version but no time. A new
+    /// cluster gets both from one entry. Runs on the leader.
+    pub(super) async fn enable_cluster_time(&self) {
+        if self.ctx.state.cluster_time().is_some() || self.ctx.state.version().is_none() {
             return;
         }
 
         let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.uptime.now_us());
         if matches!(R::timeout(self.ctx.config.request_timeout, result).await, Ok(Ok(Ok(_)))) {
-            tracing::info!("all members support cluster time, so timers are now enabled");
+            tracing::info!("cluster time has started, so timers are now enabled");
         }
     }
 }

@@ -21,17 +21,16 @@ use crate::{
 };
 
 impl<R: Runtime> LeaderService<R> {
-    /// Runs the leader's part of the maintenance tick. `all_support_time` is whether every member's
-    /// build supports cluster time. `leading_since` records when this node began to lead each peer.
+    /// Runs the leader's part of the maintenance tick. `leading_since` records when this node began
+    /// to lead each peer.
     pub(crate) async fn leader_tick(
         &self,
         leading_since: &mut BTreeMap<NodeId, R::Instant>,
-        all_support_time: bool,
         preference: &mut LeaderPreference,
     ) {
         self.update_member_warnings(leading_since);
         self.addresses.commit_address_changes().await;
-        self.clock_sync.enable_cluster_time(all_support_time).await;
+        self.clock_sync.enable_cluster_time().await;
         self.version_gate.advance_cluster_app_version().await;
         self.maybe_transfer_to_preferred(preference).await;
     }

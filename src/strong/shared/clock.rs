@@ -144,11 +144,6 @@ impl ClusterClock {
         inner.bounds.is_some()
     }
 
-    /// Whether a member's clock has been sampled since startup.
-    pub(crate) fn has_sample(&self, member_id: NodeId) -> bool {
-        self.lock().offsets.contains_key(&member_id)
-    }
-
     /// Whether a majority of wall clocks has been sampled since startup.
     pub(crate) fn is_synced(&self) -> bool {
         self.lock().bounds.is_some()
@@ -215,7 +210,7 @@ mod tests {
         let clock = clock_with_skews(&[84_000, 0, 0]);
         clock.mark_unreachable(1);
         clock.record_sample(3, WALL_MS + HOUR_MS, 0, 0);
-        assert!(clock.update_bounds(3, &[1, 2, 3], 0) && clock.has_sample(1));
+        assert!(clock.update_bounds(3, &[1, 2, 3], 0));
         assert!(ms(clock.next_timestamp(0)) <= WALL_MS);
     }
 

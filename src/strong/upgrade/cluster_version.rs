@@ -7,8 +7,8 @@
 //! # Invariants
 //!
 //! - Nothing is proposed until the version is known.
-//! - A version is proposed only if every member can decode the entry. For an unreachable member,
-//!   the version that it reported during the bootstrap counts.
+//! - The application version is the lowest of any member. For an unreachable member, the version
+//!   that it last reported counts, or else a lower bound.
 //! - A cluster whose first command was logged without a version keeps [`ClusterVersion::LEGACY`]'s
 //!   encoding.
 
@@ -66,9 +66,6 @@ impl<R: Runtime> VersionGate<R> {
     }
 
     /// Proposes the initial version unless one exists. Runs on the leader.
-    ///
-    /// If a member's build does not support versions, proposes nothing and returns
-    /// `ClusterVersion::LEGACY`.
     pub(crate) async fn negotiate_version(
         self: &Arc<Self>,
         deadline: R::Instant,
@@ -96,23 +93,12 @@ impl<R: Runtime> VersionGate<R> {
         // `lowest_app_version` has probed the members, which may have revealed that this cluster
         // was bootstrapped by accident while the real one exists, which raises the fence.
         self.fence.check_write()?;
-        let Some(app_version) = app_version else { return Ok(ClusterVersion::LEGACY) };
 
         let version = ClusterVersion { encoding: self.ctx.machine.encoding, app_version };
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
-        let proposals = vec![proposal];
-        let now_us = self.ctx.uptime.now_us();
-
-        let node_id = self.ctx.identity.node;
-        let membership = self.ctx.membership();
-        let mut peers = membership.nodes().map(|(node, _)| *node).filter(|node| *node != node_id);
-        // A timestamp on this entry enables timestamps for the cluster.
-        let result = if peers.all(|node| self.supports_timestamps(node)) {
-            self.proposals.submit_timestamped(proposals, now_us)
-        } else {
-            self.proposals.submit(proposals, now_us)
-        };
+        // The timestamp on this entry starts cluster time.
+        let result = self.proposals.submit_timestamped(vec![proposal], self.ctx.uptime.now_us());
         let result = R::timeout_at(deadline, result).await;
         result.map_or(Err(Error::NotLeader { leader: None }), |result| {
             self.ctx.result_or_stopped(result)
@@ -125,35 +111,25 @@ impl<R: Runtime> VersionGate<R> {
         Ok(version)
     }
 
-    /// Whether a member is known to decode timestamps. Only such builds report their wall clock or
-    /// their schema. The schema is stored on disk, so it also counts after this node has restarted.
-    fn supports_timestamps(&self, node: u64) -> bool {
-        self.ctx.clock.has_sample(node) || self.ctx.schemas.member_fingerprint(node).is_some()
-    }
-
-    /// A lower bound on the application version of a member that has not responded since this node
-    /// started, or `None` if it may not support versions.
-    fn assumed_app_version(&self, node: u64) -> Option<u32> {
-        if self.ctx.schemas.member_fingerprint(node).is_some() {
-            // Do not assume a version that no member has run. Its schema would be unknown, so no
-            // command could be downgraded to it.
-            return self.ctx.schemas.oldest_app_version();
+    /// A lower bound on the application version of a member that has not reported one.
+    fn assumed_app_version(&self, node: u64) -> u32 {
+        if self.ctx.schemas.member_fingerprint(node).is_none() {
+            return 0;
         }
-        // Only builds that support versions assign a cluster ID.
-        (self.ctx.cluster_meta.cluster_id() != 0).then_some(0)
+        // Do not assume a version that no member has run. Its schema would be unknown, so no
+        // command could be downgraded to it.
+        self.ctx.schemas.oldest_app_version().unwrap_or(0)
     }
 
-    /// The lowest application version of any member, or `None` if one does not support versions.
-    async fn lowest_app_version(&self) -> Option<u32> {
+    /// The lowest application version of any member.
+    async fn lowest_app_version(&self) -> u32 {
         let polled = self.poll_app_versions().await;
         let cached = self.schema_checker.reported_app_versions();
         // For a member that did not respond, use the version that it last reported.
         let app_versions = polled.into_iter().map(|(node, app_version)| {
-            app_version.or_else(|| {
-                cached.get(&node).copied().unwrap_or_else(|| self.assumed_app_version(node))
-            })
+            let reported = app_version.or_else(|| *cached.get(&node)?);
+            reported.unwrap_or_else(|| self.assumed_app_version(node))
         });
-        // `None` sorts first, so one member without version support makes the result `None`.
-        app_versions.min().flatten()
+        app_versions.min().unwrap_or(0)
     }
 }

@@ -52,7 +52,7 @@ impl<R: Runtime> VersionGate<R> {
         // Hold the lock so that no member with an older version is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         let app_versions = self.poll_app_versions().await;
-        // `None` sorts first, so a member that reported no version blocks the change.
+        // `None` sorts first, so a member that did not respond blocks the change.
         let Some(release) = app_versions.into_values().min().flatten() else { return };
         if release <= version.app_version {
             return;
@@ -68,7 +68,7 @@ impl<R: Runtime> VersionGate<R> {
         }
     }
 
-    /// Polls every member's application version. The value is `None` if a member reports none.
+    /// Polls every member's application version. The value is `None` if a member does not respond.
     ///
     /// Unreachable readers are omitted. They stop if they return with an outdated version.
     pub(super) async fn poll_app_versions(&self) -> BTreeMap<NodeId, Option<u32>> {

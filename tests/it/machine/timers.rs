@@ -336,6 +336,23 @@ async fn first_command_has_a_time_after_a_restart_with_a_member_down() {
     }
 }
 
+/// The power fails before the survivors have learned anything about node 3.
+#[tokio::test(start_paused = true)]
+async fn first_command_has_a_time_while_a_founder_is_down() {
+    let started = wall_time();
+    let mut cluster = Cluster::<Leases>::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    eventually("the cluster forms", || (1..=2).all(|id| cluster.status(id).applied.is_some()))
+        .await;
+    cluster.power_cut();
+    cluster.start_node(1).await;
+    cluster.start_node(2).await;
+
+    let leases = cluster.node(1).handle();
+    let time = with_retries(async || leases.write_once("first", acquire("a", 1_000)).await).await;
+    assert!(time >= Some(started), "{time:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn timer_follows_the_paused_clock() {
     let node = Node::<Leases>::in_memory().await.unwrap();
