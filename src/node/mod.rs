@@ -177,8 +177,7 @@ impl<S: StateMachine> Node<S> {
     /// Start the node as described for [`add`](Self::add), which can also promote it later.
     ///
     /// # Errors
-    /// Fails like [`add`](Self::add). Returns `Refused` if the node is a voter. Adding a cluster's
-    /// first learner also requires every member to be reachable and to support learners.
+    /// Fails like [`add`](Self::add). Returns `Refused` if the node is a voter.
     #[doc(alias = "add_learner", alias = "learner", alias = "non-voter")]
     pub async fn add_reader(&self, id: u64, addr: impl Into<String>) -> Result<(), Error> {
         self.running.execute_admin(AdminRequest::AddLearner { node: id, addr: addr.into() }).await

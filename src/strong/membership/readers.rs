@@ -4,19 +4,16 @@
 //! promotion. Readers serve reads like any follower.
 //!
 //! The marker is committed before the node is added, so no member mistakes a reader for an
-//! interrupted membership change. It is appended only if every member can decode it.
-
-use futures_util::future::join_all;
+//! interrupted membership change.
 
 use super::MembershipService;
 use crate::{
     command::proposal::{Proposal, ProposalKind},
-    error::{Error, ErrorCode},
+    error::Error,
     runtime::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    transport::protocol_version::READER_PROTOCOL,
     types::ids::random_request_id,
 };
 
@@ -33,17 +30,10 @@ impl<R: Runtime> MembershipService<R> {
         // fenced because of a split brain.
         self.version_gate.check_fence_and_ensure_version(deadline).await?;
 
-        // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.membership_change_lock.lock().await;
         let replica_ids = self.ctx.state.with_cached_summary(|summary| summary.readers.clone())?;
         // Injected bug `ReaderUnnoted`: do not log that the member is a reader.
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
-        }
-
-        // An earlier marker already proves that all members can decode one.
-        if replica_ids.is_empty() {
-            self.check_reader_support().await?;
         }
 
         let marker =
@@ -56,30 +46,5 @@ impl<R: Runtime> MembershipService<R> {
             // commits later, because the marker alone does not change the membership.
             Err(_elapsed) => Err(self.ctx.no_leader_error()),
         }
-    }
-
-    /// Checks that every other member is reachable and can decode the marker entry.
-    async fn check_reader_support(&self) -> Result<(), Error> {
-        let members = self.ctx.membership();
-        let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
-        let checks =
-            peers.map(async |(node, member)| match self.prober.probe_member(*node, member).await {
-                Ok(probe) if probe.protocol_version >= READER_PROTOCOL => Ok(()),
-                Ok(_) => Err(Error::refused(
-                    ErrorCode::OlderBuild,
-                    format!(
-                        "node {node} runs an older sixbells build that does not support read \
-                     replicas; upgrade it first"
-                    ),
-                )),
-                Err(_) => Err(Error::refused(
-                    ErrorCode::NotNow,
-                    format!(
-                        "node {node} is not responding, and adding the first reader \
-                         requires every member to be reachable. Start or remove that node"
-                    ),
-                )),
-            });
-        join_all(checks).await.into_iter().collect()
     }
 }

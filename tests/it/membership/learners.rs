@@ -65,6 +65,20 @@ async fn learner_serves_requests_and_stays_learner_across_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn first_learner_is_added_while_a_voter_is_down() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 5).await.unwrap();
+    cluster.crash(cluster.others(leader)[0]).await;
+    cluster.start_empty_node(4).await;
+
+    cluster.node(leader).add_reader(4, addr(4)).await.unwrap();
+
+    assert_eq!(cluster.status(leader).readers, [4].into());
+    assert_eq!(cluster.node(4).handle().read(1).await, Ok(5));
+}
+
+#[tokio::test(start_paused = true)]
 async fn learner_does_not_count_toward_quorum() {
     let mut cluster = cluster_with_learner().await;
     let leader = cluster.leader().await;
