@@ -13,18 +13,14 @@ use std::{any::Any, iter, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 
-use crate::encoding::payload::{EncodeError, Encoding, NestingLimit};
+use crate::encoding::payload::{EncodeError, Encoding};
 
 /// An encoded key.
 pub(super) type EncodedKey = Arc<[u8]>;
 
 /// A type-erased row value in memory.
 pub(super) trait ErasedValue: Any + Send + Sync {
-    fn encode_value(
-        &self,
-        encoding: Encoding,
-        nesting: NestingLimit,
-    ) -> Result<Vec<u8>, EncodeError>;
+    fn encode_value(&self, encoding: Encoding) -> Result<Vec<u8>, EncodeError>;
 }
 
 /// A value and its approximate size in memory.

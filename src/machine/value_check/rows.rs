@@ -34,9 +34,8 @@ pub(crate) fn normalized<T: Serialize + DeserializeOwned + 'static>(
 pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(
     row: &T,
     encoding: Encoding,
-    nesting: NestingLimit,
 ) -> Result<Vec<u8>, EncodeError> {
-    let bytes = payload::write_row(row, encoding, nesting)?;
+    let bytes = payload::write_row(row, encoding, NestingLimit::State)?;
     let Some(copy) = changed_copy(row, &bytes, encoding)? else { return Ok(bytes) };
 
     // Ignore the order of lists, as a snapshot does. A hash set that the hasher does not recognize

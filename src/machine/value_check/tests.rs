@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use serde::{Deserialize, Deserializer};
 
 use super::*;
-use crate::{encoding::payload::NestingLimit, machine::table::Table, types::time::Time};
+use crate::{machine::table::Table, types::time::Time};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -67,8 +67,8 @@ fn rejected_row_of_a_plain_type_is_rejected_on_every_retry() {
     }
 
     for _ in 0..100 {
-        rows::encode(&Row::Pending, Encoding::MessagePack, NestingLimit::State).unwrap_err();
-        rows::encode(&Row::Stored, Encoding::MessagePack, NestingLimit::State).unwrap();
+        rows::encode(&Row::Pending, Encoding::MessagePack).unwrap_err();
+        rows::encode(&Row::Stored, Encoding::MessagePack).unwrap();
     }
 }
 
@@ -143,7 +143,7 @@ fn row_with_an_unrecognized_hash_set_can_be_saved() {
     #[serde(transparent)]
     struct Tags(imbl::HashSet<u16>);
 
-    rows::encode(&Tags((0..50_u16).collect()), Encoding::MessagePack, NestingLimit::State).unwrap();
+    rows::encode(&Tags((0..50_u16).collect()), Encoding::MessagePack).unwrap();
 }
 
 #[test]

@@ -113,38 +113,29 @@ async fn the_deepest_command_survives_snapshots_and_backups() {
 }
 
 #[tokio::test]
-async fn a_deep_state_with_tables_is_saved_only_if_every_member_accepts_it() {
-    let dirs = [(); 2].map(|()| TempDir::new().unwrap());
-    let addrs = free_ports(2);
-
+async fn a_deep_state_with_tables_is_saved_while_a_member_is_down() {
+    let dirs = [(); 3].map(|()| TempDir::new().unwrap());
+    let addrs = free_ports(3);
     let start = async |index: usize| {
-        let builder = real_time::builder::<Archive>(index as u64 + 1).listen(&addrs[index]);
-        let builder = if index == 0 { builder.peers([(1, &addrs[0])]) } else { builder };
+        let builder = real_time::builder::<Archive>(index as u64 + 1).peers((1..).zip(&addrs));
         builder.data_dir(dirs[index].path()).start().await.unwrap()
     };
 
-    let voter = start(0).await;
-    let learner = start(1).await;
-    with_retries(async || voter.add_reader(2, &addrs[1]).await).await;
-    learner.shutdown().await;
-    voter.shutdown().await;
-
-    // After a restart, the voter does not know which build the learner runs.
-    let voter = start(0).await;
-    // The error names the type that is too deep. The state is checked before its rows.
-    for (row, name) in [(Some(1), "Vec<"), (None, "Archive")] {
-        with_retries(async || voter.handle().write((DEEPEST, row)).await).await;
-        with_retries(async || match voter.snapshot().await.unwrap_err() {
-            error
-                if error.to_string().contains(name) && error.to_string().contains("128 levels") =>
-            {
-                Ok(())
-            }
-            error => Err(error),
-        })
-        .await;
+    let nodes = [start(0).await, start(1).await, start(2).await];
+    for node in &nodes {
+        with_retries(async || node.handle().read(()).await).await;
+    }
+    for node in nodes {
+        node.shutdown().await;
     }
 
-    let _learner = start(1).await;
-    with_retries(async || voter.snapshot().await).await;
+    // After the restart, these two have never heard from the third.
+    let nodes = [start(0).await, start(1).await];
+    for (key, row) in [("row", Some(1)), ("field", None)] {
+        with_retries(async || nodes[0].handle().write_once(key, (DEEPEST, row)).await).await;
+        nodes[0].snapshot().await.unwrap();
+    }
+
+    let third = start(2).await;
+    assert_eq!(with_retries(async || third.handle().read(()).await).await, 2);
 }
