@@ -63,7 +63,6 @@ impl<R: Runtime> Handler for EventualService<R> {
         let result = self.handshake_info().check_same_cluster(caller.handshake_info());
         if result.is_ok() {
             self.0.versions.on_peer_connected(caller);
-            self.0.ctx.schemas.on_connected(caller);
         }
         Box::pin(ready(result))
     }
