@@ -177,21 +177,6 @@ impl<R: Runtime> NodeContext<R> {
         (recorded != *actual && (is_loopback(&recorded) || !is_loopback(actual))).then_some(actual)
     }
 
-    /// Whether every peer other than a reader supports this protocol version, or `None` if
-    /// that is not known yet.
-    pub(crate) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
-        let node_id = self.identity.node;
-        let membership = self.membership();
-        // Skip readers. Callers only ask about protocol versions that predate readers,
-        // so every replica supports them, even one that is unreachable.
-        let readers = self.reader_ids();
-        let mut peers = membership
-            .nodes()
-            .map(|(node, _)| node)
-            .filter(|node| **node != node_id && !readers.contains(node));
-        self.peer_versions.all_support(&mut peers, protocol_version)
-    }
-
     /// Whether a member recently acknowledged this leader's heartbeat.
     pub(crate) fn is_responsive(
         &self,

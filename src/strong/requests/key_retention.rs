@@ -24,7 +24,6 @@ use crate::{
     error::{Error, overloaded},
     runtime::Runtime,
     strong::{context::NodeContext, shared::stale_entries::RecentPause},
-    transport::protocol_version::KEY_RETENTION_PROTOCOL,
 };
 
 /// The limits on all keys together.
@@ -50,7 +49,7 @@ impl Limits {
 }
 
 /// Attaches the retention limits to a proposal with an idempotency key, once cluster time is
-/// enabled, unless a member is known not to support them.
+/// enabled.
 ///
 /// # Errors
 /// `Overloaded` if the key is new and the key table is full.
@@ -64,10 +63,9 @@ pub(super) fn attach<R: Runtime>(
     };
 
     let Config { keys_time: time, keys_bytes_max: bytes, .. } = *ctx.config;
-    let (retention_enabled, full_until, used_bytes, applied) =
-        ctx.state.with_cached_summary(|state| {
-            (state.has_key_retention, state.keys_full_until, state.keys_bytes, state.applied())
-        })?;
+    let (full_until, used_bytes, applied) = ctx
+        .state
+        .with_cached_summary(|state| (state.keys_full_until, state.keys_bytes, state.applied()))?;
 
     let now_us = ctx.uptime.now_us();
     let pause = if ctx.catches_panics {
@@ -94,11 +92,6 @@ pub(super) fn attach<R: Runtime>(
         ));
     }
 
-    // Do not wait for a member that is down, or a retry could be applied twice meanwhile. Cluster
-    // time shows that every member is recent, and every release that has it also retains keys.
-    if !retention_enabled && ctx.peers_support(KEY_RETENTION_PROTOCOL) == Some(false) {
-        return Ok(proposal);
-    }
     let proposal = proposal.with_limits(ctx.config.sessions_max, limits.evict_at_count);
     Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: limits.evict_at_bytes }))
 }
