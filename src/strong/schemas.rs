@@ -54,8 +54,8 @@ enum PeerApp {
 /// Tracks the application that each peer runs, and checks that the peers can decode a command.
 pub(crate) struct SchemaChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
-    /// The application version that each peer last reported. `None` if the peer reported none, or
-    /// has since failed to respond to a re-encoding request.
+    /// The application version that each peer last reported. `None` if the peer has since failed
+    /// to respond to a re-encoding request.
     peer_app_versions: Mutex<BTreeMap<NodeId, Option<u32>>>,
     /// Whether any peer reported an application version other than this node's.
     has_mixed_app_versions: AtomicBool,
@@ -126,20 +126,19 @@ impl<R: Runtime> SchemaChecker<R> {
         reports: &[(NodeId, &str, NodeInfo)],
     ) -> Result<(), (NodeId, Error)> {
         let local = self.ctx.schemas.fingerprints();
-        if reports.iter().all(|(.., probe)| probe.schemas.is_none_or(|peer| peer == local)) {
+        if reports.iter().all(|(.., probe)| probe.schemas == Some(local)) {
             return Ok(());
         }
 
         let local_id = self.ctx.identity.node;
-        let others = || reports.iter().filter(|(.., probe)| probe.schemas.is_some());
         let mut histories = vec![(local_id, Bytes::from(self.ctx.schemas.encode_history()))];
-        for (node, addr, _) in others() {
+        for (node, addr, _) in reports {
             let history = self.fetch_schema(*node, addr).await.map_err(|error| (*node, error))?;
             self.handle_share_schemas(*node, &history).await.map_err(|error| (local_id, error))?;
             histories.push((*node, history.into()));
         }
 
-        for (node, addr, _) in others() {
+        for (node, addr, _) in reports {
             for (owner, history) in histories.iter().filter(|(owner, _)| owner != node) {
                 let request = rpc::ShareSchemas { node: *owner, history: history.clone() };
                 let sent = self.send_history(*node, addr, request, self.ctx.config.request_timeout);
@@ -158,10 +157,7 @@ impl<R: Runtime> SchemaChecker<R> {
     ) -> Result<(), Error> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
-        match reply.map_err(|error| Error::Unavailable(error.to_string()))? {
-            Err(error) if error.code() == ErrorCode::OlderBuild => Ok(()),
-            result => result,
-        }
+        reply.map_err(|error| Error::Unavailable(error.to_string()))?
     }
 
     pub(crate) async fn handle_share_schemas(
@@ -190,7 +186,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Rejects a new node whose schema would drop data from the log or a snapshot. The check is
-    /// skipped if the node reports no schema, or if the cluster uses bincode.
+    /// skipped if the cluster uses bincode.
     pub(crate) async fn check_joiner_schema(
         &self,
         node: NodeId,

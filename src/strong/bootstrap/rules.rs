@@ -84,9 +84,8 @@ pub(super) fn next_step(
 impl Coordination {
     /// Whether the reply of `node` to a request for a commitment counts as one.
     pub(super) fn is_commitment(&self, node: NodeId, reply: &Founder) -> bool {
-        // A build that predates cluster IDs cannot commit, and reports ID 0.
         self.disks.get(&node) == Some(&reply.disk_id)
-            && [self.attempt.cluster_id, 0].contains(&reply.cluster_id)
+            && reply.cluster_id == self.attempt.cluster_id
             && !reply.has_log
     }
 }

@@ -235,7 +235,6 @@ impl<R: Runtime> ConsistencyChecker<R> {
         expected_mismatches: &ExpectedMismatches,
     ) -> Option<(Ballot, VersionAndIncarnation)> {
         let probe = self.prober.probe_member(node, member).await.ok()?;
-        // A build that reports no application version counts as version 0.
         let app_version = probe.app_version.unwrap_or(0);
         let run = (app_version, probe.incarnation);
         let Some(hash) = local.comparable_peer_hash(index, &probe.state_hashes) else {
@@ -251,8 +250,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
         Some((if counts { Ballot::Hash(hash) } else { Ballot::OtherVersion(hash) }, run))
     }
 
-    /// Whether a peer's state schema matches this node's, or `None` if the peer does not respond. A
-    /// peer that rejects the request runs an older build, and counts as different.
+    /// Whether a peer's state schema matches this node's, or `None` if the peer does not respond.
     async fn has_same_state_schema(
         &self,
         node_id: NodeId,
@@ -266,13 +264,8 @@ impl<R: Runtime> ConsistencyChecker<R> {
         let peer = to_peer(node_id, member);
         let timeout = self.ctx.config.request_timeout;
         let call = rpc::SchemaSummary.call(&*self.ctx.transport, &peer, Lane::Client, timeout);
-        match call.await.ok()? {
-            Ok(peer_schema) => {
-                Some(first_conflict(&self.state_schema().await.ok()?, &peer_schema).is_none())
-            }
-            Err(Error::Refused(_)) => Some(false),
-            Err(_) => None,
-        }
+        let peer_schema = call.await.ok()?.ok()?;
+        Some(first_conflict(&self.state_schema().await.ok()?, &peer_schema).is_none())
     }
 
     /// Summarizes the fields and variants of the local state's types.

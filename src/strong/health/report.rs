@@ -1,7 +1,6 @@
 //! Builds this node's diagnostic [`Report`], and collects the reports of all members for `why`.
 //!
-//! Every request completes within a few seconds, whichever members are down. Members on older
-//! builds contribute only their status.
+//! Every request completes within a few seconds, whichever members are down.
 //!
 //! `why` is the cluster diagnosis (`sixbells why`), which turns the members' reports into likely
 //! causes and advice.
@@ -295,13 +294,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     async fn fetch_report(&self, to: &Peer) -> Result<Report, CodedError> {
-        let report = match self.call_peer(to, rpc::Report, REPORT_TIMEOUT).await? {
-            Err(Error::Refused(_)) => {
-                // Older builds only report their status.
-                self.call_peer(to, rpc::Status, PING_TIMEOUT).await?.map(Report::from_status)
-            }
-            report => report,
-        };
+        let report = self.call_peer(to, rpc::Report, REPORT_TIMEOUT).await?;
         report.map_err(|error| ErrorCode::Refused.with_message(error.message_without_outcome()))
     }
 }

@@ -168,8 +168,8 @@ impl<R: Runtime> LeaderService<R> {
     }
 }
 
-/// Reads a voter's answer. An older build does not understand the question, which counts as yes, so
-/// that a rolling upgrade neither causes nor prevents a transfer.
+/// Reads a voter's answer. An error from a running voter says nothing about its links, so it counts
+/// as yes.
 fn is_yes(reply: &Result<bool, Error>) -> bool {
     !matches!(reply, Ok(false) | Err(Error::Stopped(_)))
 }
@@ -179,10 +179,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_build_counts_as_linked_but_stopped_node_does_not() {
-        let unknown_request = rpc::decode_status_request(&[0xff; 4]).unwrap_err();
-
-        assert!(is_yes(&Err(unknown_request)));
+    fn overloaded_voter_counts_as_linked_but_stopped_one_does_not() {
+        assert!(is_yes(&Err(Error::Overloaded("too many requests".into()))));
         assert!(!is_yes(&Err(Error::Stopped("the disk is full".into()))));
     }
 }

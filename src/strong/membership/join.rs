@@ -20,7 +20,7 @@ use super::{
 use crate::{
     error::{Error, ErrorCode},
     runtime::Runtime,
-    status::strong::{Member, Status},
+    status::strong::Member,
     strong::addresses::{seeds::Survey, tracker::AddressCheck},
     transport::{
         Lane, Peer, Transport,
@@ -44,14 +44,6 @@ pub(crate) fn has_joined(
         || (readers.contains(&node) && membership.get_node(&node).is_some())
 }
 
-/// Whether a plain `Add` can stand in for a join, judging by the leader's `status`. A leader knows
-/// all readers once it has applied an entry of its own term.
-fn may_add(node: NodeId, status: &Status) -> bool {
-    status.leader == Some(status.id)
-        && status.applied.is_some_and(|last| last.term == status.term)
-        && !status.readers.contains(&node)
-}
-
 impl<R: Runtime> MembershipService<R> {
     /// Whether this node has applied the end of its join, which no later leader can undo.
     pub(super) fn has_applied_join(&self) -> Result<bool, Error> {
@@ -72,18 +64,7 @@ impl<R: Runtime> MembershipService<R> {
 
         let node = self.ctx.identity.node;
         let addr = self.ctx.cluster_meta.addr.clone().unwrap_or_default();
-        match self.ask_leader(transport, &leader, rpc::Join { node, addr: addr.clone() }).await {
-            Err(error) if error.code() == ErrorCode::OlderBuild => {}
-            result => return result,
-        }
-
-        // The leader's build only knows `Add`, which would also promote a reader.
-        let (leader, status) =
-            Survey::run(transport, cluster_id, vec![leader]).await.into_leader()?;
-        if !may_add(node, &status) {
-            return Err(Error::Unavailable("the leader has not confirmed this node's role".into()));
-        }
-        self.ask_leader(transport, &leader, rpc::Add { node, addr }).await
+        self.ask_leader(transport, &leader, rpc::Join { node, addr }).await
     }
 
     pub(super) async fn ask_leader<Q: Rpc>(

@@ -8,9 +8,7 @@
 //! # Invariants
 //!
 //! - The snapshot covers the entry, and only committed entries, because the peer has applied them.
-//! - No leader is needed, since two upgraded members of three may both depend on the third. The
-//!   exception is a peer whose build predates `AdminRequest::FetchSnapshot`: it can only send a
-//!   backup, which requires a leader.
+//! - No leader is needed, since two upgraded members of three may both depend on the third.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -178,32 +176,18 @@ impl SnapshotFetcher {
         };
         let download_id = random_request_id::<R>();
         let mut receiver = None;
-        let mut supports_fetch = true;
 
         loop {
             let offset =
                 receiver.as_ref().map_or(0, crate::storage::PartialSnapshot::received_bytes);
             let timeout =
                 if offset == 0 { FIRST_CHUNK_TIMEOUT } else { self.config.request_timeout };
-            let call = if supports_fetch {
-                let request = rpc::FetchSnapshot { id: download_id, offset, entry: must_cover };
-                request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout)
-            } else {
-                let request = rpc::Backup { id: download_id, offset };
-                request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout)
-            };
-            let reply = call
+            let request = rpc::FetchSnapshot { id: download_id, offset, entry: must_cover };
+            let call =
+                request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout);
+            let BackupChunk { meta: info, bytes } = call
                 .await
-                .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))?;
-            let BackupChunk { meta: info, bytes } = match reply {
-                // The peer's build predates `FetchSnapshot`. Fall back to a backup, which needs a
-                // leader but also covers the entry.
-                Err(Error::Refused(_)) if supports_fetch && offset == 0 => {
-                    supports_fetch = false;
-                    continue;
-                }
-                chunk => chunk?,
-            };
+                .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))??;
 
             let snapshots = snapshots.clone();
             let node_id = self.node_id;

@@ -213,8 +213,7 @@ impl<R: Runtime> ChangeFeedService<R> {
                     Ok(Some(backfill)) if backfill.after < last_position => {
                         self.change_buffer.prepend(last_position, backfill);
                     }
-                    // Older builds reject this request.
-                    Ok(_) | Err(Error::Refused(_)) => break,
+                    Ok(_) => break,
                     Err(_) => {
                         all_responded = false;
                         break;

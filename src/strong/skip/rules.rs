@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    error::{CodedError, ErrorCode},
+    error::CodedError,
     status::skip::{Evidence, Stance},
     types::ids::NodeId,
 };
@@ -72,13 +72,9 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
     required.insert(local);
     let evidence = required.into_iter().map(|node| match stances.get(&node) {
         Some(Ok(Stance::Undecided(evidence))) => Ok((node, evidence)),
-        Some(Err(error)) if error.code() == ErrorCode::OlderBuild => Err(Step::FailToStart(format!(
-            "node {node} runs an older sixbells build, which would not skip the command. Upgrade \
-             that node"
-        ))),
         Some(Err(error)) => Err(Step::Wait(format!(
             "node {node} has not responded ({error}). Start that node with the same SIXBELLS_SKIP \
-             value. If that node has panicked on an older sixbells build, deploy a fix instead"
+             value"
         ))),
         Some(Ok(_)) => Err(Step::Wait(format!(
             "node {node} was not asked to skip the command. Restart that node with the same \
@@ -116,6 +112,7 @@ fn objection(evidence: &BTreeMap<NodeId, &Evidence>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorCode;
 
     fn follower() -> Evidence {
         let members = [1, 2].map(|node| (node, Default::default())).into();
@@ -143,10 +140,7 @@ mod tests {
     #[test]
     fn only_an_applied_command_releases_a_pledge() {
         assert!(matches!(step(true, Ok(Stance::Applied)), Step::Abort(_)));
-        assert!(matches!(
-            step(true, Err(ErrorCode::OlderBuild.with_message(""))),
-            Step::FailToStart(_)
-        ));
+        assert!(matches!(step(true, Err(ErrorCode::Refused.with_message(""))), Step::Wait(_)));
     }
 
     #[test]

@@ -185,12 +185,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     ) -> bool {
         let has_member =
             self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk_id);
-        // An older build names the recovered node, which may have been replaced since.
-        let original = self.ctx.cluster_meta.previous_cluster();
-        let descends_from_sender = original.is_some_and(|original| original.cluster == cluster_id);
-
-        let is_fork = (has_member || descends_from_sender)
-            && cluster_id != self.ctx.cluster_meta.cluster_id();
+        let is_fork = has_member && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
             self.fence.record_original_serving(self.ctx.uptime.now_us());
             self.fence_writes_and_warn(

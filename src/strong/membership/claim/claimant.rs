@@ -3,7 +3,7 @@
 use super::rules::{Incumbents, not_now};
 use crate::{
     config::address::are_equivalent,
-    error::{Error, ErrorCode, Refusal, StartError},
+    error::{Error, Refusal, StartError},
     runtime::Runtime,
     status::healing::{Assignment, PositionClaim},
     storage::Identity,
@@ -55,9 +55,6 @@ impl<R: Runtime> MembershipService<R> {
                     self.ctx.identity.node,
                     replica.settings.addr
                 )))
-            }
-            Err(error) if error.code() == ErrorCode::OlderBuild => {
-                Err(not_now("the leader runs a sixbells build without replicas. Upgrade it first"))
             }
             result => result,
         }

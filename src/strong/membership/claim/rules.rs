@@ -136,11 +136,6 @@ pub(super) fn check_admission(
     let mut healthy_voters = 0;
     for (member, status) in statuses {
         let status = match status {
-            Err(error) if error.code() == ErrorCode::OlderBuild => {
-                return Err(not_now(format!(
-                    "node {member} runs a sixbells build without replicas. Upgrade it first"
-                )));
-            }
             Ok(status) if voters.contains(member) => status,
             _ => continue,
         };
@@ -175,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claim_waits_for_a_healthy_and_upgraded_majority() {
+    fn claim_waits_for_a_healthy_majority() {
         let list = ["a", "b", "c"].map(String::from).into();
         let claim = PositionClaim { node: 103, disk: 1, addr: "c".into(), list };
         let check = |incumbents: &Incumbents, second| {
@@ -189,7 +184,6 @@ mod tests {
         assert_eq!(check(&lost, Ok(HealingStatus::default())), Ok(()));
         for (incumbents, second, expected) in [
             (&lost, Err(Error::shut_down()), "no healthy majority"),
-            (&lost, Err(Error::refused(ErrorCode::OlderBuild, "")), "Upgrade it first"),
             (&learner, Ok(HealingStatus::default()), "never replaced"),
             (&Incumbents::default(), Ok(HealingStatus::default()), "a voter for each replica"),
         ] {

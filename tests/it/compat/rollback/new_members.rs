@@ -1,11 +1,6 @@
 //! Tests that a member recognizes a rollback although its own directory never ran the old build.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
-
-use sixbells::{Config, Mode, transport::Kind};
+use sixbells::{Config, Mode};
 
 use super::{
     builds,
@@ -13,7 +8,7 @@ use super::{
     histories::after,
     members::{Build, Members, build},
 };
-use crate::support::{IDS, MODES, addr, intercept, sleep_secs};
+use crate::support::{IDS, MODES, addr, sleep_secs};
 
 const OLD: Build = build!(with_query);
 const NEW: Build = build!(with_query_and_method);
@@ -175,30 +170,4 @@ async fn eventual_node_that_joined_on_a_full_disk_refuses() {
     assert!(members.facts(3).await.unwrap().is_superset(&members.acknowledged));
 
     assert_refuses_old_build(&mut members, 3).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_sixbells_build_joins_without_the_history() {
-    const SHARE_SCHEMAS_TAG: [u8; 4] = 0x1b_u32.to_le_bytes();
-
-    // An unknown tag makes the receiver reject the request as an older build does.
-    let was_sent = Arc::new(AtomicBool::new(false));
-    let sent = was_sent.clone();
-    let mut members = Members::new(Mode::Strong);
-    members.hosts.wrap_transport = Arc::new(move |_, transport| {
-        let sent = sent.clone();
-        intercept(transport, move |mut call| {
-            let request = &mut call.request;
-            if request.kind == Kind::Status && request.body.starts_with(&SHARE_SCHEMAS_TAG) {
-                request.body = u32::MAX.to_le_bytes().to_vec().into();
-                sent.store(true, Ordering::Relaxed);
-            }
-            async move { call.send().await }
-        })
-    });
-    assert!(members.deploy(&IDS, OLD).await);
-    assert!(members.roll_out(&IDS, NEW).await);
-
-    replace(&mut members, 3, NEW).await;
-    assert!(was_sent.load(Ordering::Relaxed));
 }
