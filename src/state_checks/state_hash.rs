@@ -8,11 +8,6 @@
 //! time, for at most a tenth of the time. If it cannot keep up, the interval doubles. A doubled
 //! interval is a multiple of the original one, so members with different intervals still hash some
 //! of the same indexes.
-//!
-//! Builds before protocol version 13 hash a `HashSet` in iteration order, whereas newer builds
-//! ignore its order. The hash of a state that contains such a set is therefore hidden from the
-//! older builds, which would report a false divergence. All other states have the same hash in
-//! every build.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -30,8 +25,8 @@ use crate::{
     status::state_hash::StateHash,
 };
 
-/// A bit set in the index under which a hash is sent to peers. Builds that hash sets in iteration
-/// order look up only the plain index, so they never see such a hash.
+/// A bit set in the index under which a hash is sent to peers, which look it up there. It says that
+/// the hash ignores the order of sets.
 pub(crate) const UNORDERED_SETS_FLAG: u64 = 1 << 62;
 
 /// The number of field hashes kept with each state hash. A recursive type can have far more.
@@ -72,20 +67,11 @@ impl StateHash {
         fields.truncate(FIELDS_MAX);
         Ok(Self { value, has_sets, fields })
     }
+}
 
-    /// Looks up the hash to compare with this one among a peer's
-    /// [published](StateHashes::published) hashes. A hash under the unflagged `index` may come from
-    /// an older build, so it is used only if the state has no hash sets.
-    pub(crate) fn comparable_peer_hash(
-        &self,
-        index: u64,
-        published: &BTreeMap<u64, u64>,
-    ) -> Option<u64> {
-        match published.get(&(index | UNORDERED_SETS_FLAG)) {
-            None if !self.has_sets => published.get(&index).copied(),
-            flagged => flagged.copied(),
-        }
-    }
+/// Looks up the hash at `index` among a peer's [published](StateHashes::published) hashes.
+pub(crate) fn published_hash(published: &BTreeMap<u64, u64>, index: u64) -> Option<u64> {
+    published.get(&(index | UNORDERED_SETS_FLAG)).copied()
 }
 
 /// Schedules and stores this member's state hashes.
@@ -268,20 +254,10 @@ impl StateHashes {
         self.lock().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
     }
 
-    /// Returns the recent hashes to send to a peer. Each appears under its index with
-    /// `UNORDERED_SETS_FLAG` set, and also under its plain index if older builds compute the same
-    /// hash there.
+    /// Returns the recent hashes to send to a peer, by index with [`UNORDERED_SETS_FLAG`] set.
     pub(crate) fn published(&self) -> BTreeMap<u64, u64> {
-        let timed = self.timed.values().into_iter();
-        let mut published: BTreeMap<_, _> =
-            timed.map(|(index, hash)| (index | UNORDERED_SETS_FLAG, hash)).collect();
-        for (index, hash) in &self.lock().recent {
-            published.insert(index | UNORDERED_SETS_FLAG, hash.value);
-            if !hash.has_sets {
-                published.insert(*index, hash.value);
-            }
-        }
-        published
+        let hashes = self.timed.values().into_iter().chain(self.recent());
+        hashes.map(|(index, hash)| (index | UNORDERED_SETS_FLAG, hash)).collect()
     }
 
     /// Returns the hash at `index`, if it is still retained.
@@ -327,18 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn hash_of_sets_is_not_compared_with_older_builds() {
-        let hash = |has_sets| StateHash { value: 7, has_sets, fields: Vec::new() };
+    fn hash_is_published_under_its_flagged_index() {
         let hashes = StateHashes::new(10);
-        hashes.record(10, hash(false));
-        hashes.record(20, hash(true));
-        let new = hashes.published();
-        assert_eq!((new.get(&10), new.get(&20)), (Some(&7), None), "as an older build reads them");
-        assert_eq!(hash(true).comparable_peer_hash(10, &new), Some(7));
-        assert_eq!(hash(false).comparable_peer_hash(20, &new), Some(7));
-        let old = BTreeMap::from([(10, 8)]);
-        assert_eq!(hash(false).comparable_peer_hash(10, &old), Some(8));
-        assert_eq!(hash(true).comparable_peer_hash(10, &old), None);
+        hashes.record(10, StateHash { value: 7, ..StateHash::default() });
+        let published = hashes.published();
+        assert_eq!(published, [((1 << 62) + 10, 7)].into());
+        assert_eq!(published_hash(&published, 10), Some(7));
     }
 
     /// Hashing a large state under load must not occupy a core, and members that skip different

@@ -31,7 +31,7 @@ use crate::{
     runtime::{Instant, Runtime, low_priority},
     state_checks::{
         divergence::Divergence,
-        state_hash::StateHashes,
+        state_hash::{self, StateHashes},
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
     },
     status::{state_hash::StateHash, strong::Member},
@@ -237,7 +237,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
         let probe = self.prober.probe_member(node, member).await.ok()?;
         let app_version = probe.app_version.unwrap_or(0);
         let run = (app_version, probe.incarnation);
-        let Some(hash) = local.comparable_peer_hash(index, &probe.state_hashes) else {
+        let Some(hash) = state_hash::published_hash(&probe.state_hashes, index) else {
             return Some((Ballot::Pending, run));
         };
 
