@@ -41,9 +41,8 @@ const MACHINE_FILE: &str = "machine";
 const SCHEMA_FILE: &str = "types";
 const RESTORING_FILE: &str = "restoring";
 
-/// Appended to the stored data name while the members skip a command that panics. This locks out
-/// older builds, which would apply the command: they reject the directory because the data name
-/// differs, and show this text in their error.
+/// Follows the stored data name in a directory that `7095c113` or an earlier build left during a
+/// skip. It is accepted, and removed at the next start.
 const SKIP_SUFFIX: &str = " (skipping a command, which requires a newer sixbells build)";
 
 /// Returns whether the file may exist before the directory's identity file is written. Other files
@@ -65,9 +64,10 @@ pub(crate) fn check_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartEr
     }
 }
 
-/// Records the state machine's name, unless the directory already has one.
+/// Records the state machine's name, unless the directory already has one. Removes [`SKIP_SUFFIX`].
 pub(crate) fn write_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartError> {
-    if atomic_file::read::<String>(disk, MACHINE_FILE)?.is_some() {
+    let stored = atomic_file::read::<String>(disk, MACHINE_FILE)?;
+    if stored.is_some_and(|stored| stored.strip_suffix(SKIP_SUFFIX) != Some(name)) {
         return Ok(());
     }
     match atomic_file::write(disk, MACHINE_FILE, &name) {
@@ -77,23 +77,6 @@ pub(crate) fn write_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartEr
         }
         _ => Ok(()),
     }
-}
-
-/// Adds `SKIP_SUFFIX` to the stored data name, which locks older builds out of the directory, or
-/// removes it again.
-pub(crate) fn set_skip_in_progress(
-    disk: &dyn Disk,
-    name: &str,
-    is_in_progress: bool,
-) -> std::io::Result<()> {
-    let marked = format!("{name}{SKIP_SUFFIX}");
-    let stored = atomic_file::read::<String>(disk, MACHINE_FILE).map_err(std::io::Error::other)?;
-    let is_marked = stored.as_ref() == Some(&marked);
-    if is_marked == is_in_progress {
-        return Ok(());
-    }
-    let name = if is_in_progress { marked.as_str() } else { name };
-    atomic_file::write(disk, MACHINE_FILE, &name)
 }
 
 /// Reads the schema history. It is empty if it cannot be decoded, or if the file is missing, as in
@@ -167,6 +150,18 @@ mod tests {
         check_data_name(&disk, "Shop").unwrap();
         let message = check_data_name(&disk, "Bank").unwrap_err().to_string();
         assert!(message.contains("`Shop`") && message.contains("`Bank`"), "{message}");
+    }
+
+    #[test]
+    fn accepts_and_removes_the_suffix_of_an_interrupted_skip() {
+        let disk = MemoryDisk::default();
+        let stored = "Shop (skipping a command, which requires a newer sixbells build)";
+        atomic_file::write(&disk, MACHINE_FILE, &stored).unwrap();
+        check_data_name(&disk, "Bank").unwrap_err();
+        check_data_name(&disk, "Shop").unwrap();
+
+        write_data_name(&disk, "Shop").unwrap();
+        assert_eq!(atomic_file::read(&disk, MACHINE_FILE).unwrap(), Some("Shop".to_owned()));
     }
 
     /// An undecodable history reads as empty, so renaming one of its fields would silently switch

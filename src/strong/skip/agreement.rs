@@ -16,7 +16,7 @@ use crate::{
     runtime::{Instant, Runtime, sync::Mutex},
     status::{skip::Stance, strong::Member},
     storage::{
-        ClusterMeta, Disk, Identity, markers,
+        ClusterMeta, Disk, Identity,
         skip_files::{self, CommandId},
     },
     strong::raft::panic_journal::RUNBOOK,
@@ -43,9 +43,6 @@ struct NotSkipped {
 /// This node's part in the agreement on one command.
 pub(super) struct Agreement<'a> {
     pub(super) command: CommandId,
-    /// `StateMachine::data_name`, which is also stored in the data directory. During a skip, the
-    /// stored name gets a suffix, the *skip-in-progress marker*, which locks out older builds.
-    pub(super) data_name: &'static str,
     pub(super) identity: &'a Identity,
     pub(super) cluster_meta: &'a ClusterMeta,
     pub(super) disk: &'a Arc<dyn Disk>,
@@ -86,7 +83,6 @@ impl Agreement<'_> {
         responder: &SkipResponder,
     ) -> io::Result<Result<(), NotSkipped>> {
         let command = self.command;
-        let data_name = self.data_name;
         let deadline = R::Instant::now() + TIMEOUT;
         let mut logged_reason = String::new();
 
@@ -104,27 +100,11 @@ impl Agreement<'_> {
                     return Ok(Err(NotSkipped { reason }));
                 }
                 Step::Abort(reason) => {
-                    // The skip-in-progress marker keeps older builds from opening the data
-                    // directory. An earlier skip may still need it, in which case startup removes
-                    // it later.
-                    let is_first_skip = responder.skipped.is_empty();
-                    R::blocking(move || {
-                        skip_files::set_pledge(&*disk, None)?;
-                        if is_first_skip {
-                            markers::set_skip_in_progress(&*disk, data_name, false)
-                        } else {
-                            Ok(())
-                        }
-                    })
-                    .await??;
+                    R::blocking(move || skip_files::set_pledge(&*disk, None)).await??;
                     return Ok(Err(NotSkipped { reason }));
                 }
                 Step::Pledge => {
-                    R::blocking(move || {
-                        markers::set_skip_in_progress(&*disk, data_name, true)?;
-                        skip_files::set_pledge(&*disk, Some(&command))
-                    })
-                    .await??;
+                    R::blocking(move || skip_files::set_pledge(&*disk, Some(&command))).await??;
                     if let Stance::Undecided(evidence) = &mut *responder.stance.lock() {
                         evidence.is_pledged = true;
                     }

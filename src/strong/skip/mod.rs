@@ -27,9 +27,6 @@
 //!   covers learners, and every member of a later membership in any log.
 //! - **A member lacks the entry.** It pledges like the others, and later receives a snapshot.
 //! - **A new member** receives a snapshot too, because no running member has the entry in its log.
-//! - **An older build** cannot pledge. From the pledge until the purge, it rejects the data
-//!   directory. After that, it finds an ordinary snapshot. Running it voids a panic record, because
-//!   it may apply entries without updating the record.
 //! - **A second command panics.** It needs its own agreement. The first decision is durable, and
 //!   the panic record advances with the replay, so it also covers the second command.
 //! - **The state that the panic left half-changed** is never read or saved. This includes on-disk
@@ -64,7 +61,7 @@ use crate::{
     runtime::Runtime,
     status::skip::Stance,
     storage::{
-        ClusterMeta, Disk, Identity, LogStore, markers,
+        ClusterMeta, Disk, Identity, LogStore,
         skip_files::{self, CommandId},
     },
     transport::{Transport, rpc::Members},
@@ -89,9 +86,6 @@ pub(crate) fn requested_command(setting: Option<String>) -> Result<Option<Comman
 /// The steps that a skip adds to a node's startup. Normally, none of them has anything to do.
 pub(crate) struct SkipStartup {
     pub(crate) journal: Arc<PanicJournal>,
-    /// `StateMachine::data_name`, which is also stored in the data directory. During a skip, the
-    /// stored name gets a suffix, the *skip-in-progress marker*, which locks out older builds.
-    data_name: &'static str,
     /// All commands that this node has decided to skip.
     skipped: Vec<CommandId>,
     /// The undecided command, this node's stance on it (its response to polls), and the members
@@ -104,7 +98,6 @@ impl SkipStartup {
     /// must precede [`ClusterMeta::open`], which counts the boot.
     pub(crate) fn inspect<R: Runtime>(
         requested: Option<CommandId>,
-        data_name: &'static str,
         state: &SharedState<R>,
         disk: &Arc<dyn Disk>,
         log: &dyn LogStore,
@@ -114,7 +107,7 @@ impl SkipStartup {
         let journal = Arc::new(PanicJournal::open(disk, log.state(), boot_count, catches_panics));
         let skipped = skip_files::read_skipped(&**disk)?;
         let pledged = skip_files::read_pledge(&**disk)?.filter(|id| !skipped.contains(id));
-        let mut startup = Self { journal, data_name, skipped, undecided: None };
+        let mut startup = Self { journal, skipped, undecided: None };
 
         let next_index = next_index(state).map_err(skip_error)?;
         let requested = requested.filter(|command| {
@@ -138,10 +131,6 @@ impl SkipStartup {
                 evidence::gather(command, pledged.is_some(), record, state, log)
                     .map_err(skip_error)?;
             startup.undecided = Some((command, stance, members));
-        } else if startup.skipped.is_empty() {
-            // A crash or the operator may have left the skip-in-progress marker without a pledge.
-            // The marker keeps older builds from opening the data directory.
-            markers::set_skip_in_progress(&**disk, data_name, false).map_err(skip_error)?;
         }
         Ok(startup)
     }
@@ -164,14 +153,7 @@ impl SkipStartup {
     ) -> Result<Option<StartupListener>, StartError> {
         let mut listener = None;
         if let Some((command, stance, members)) = self.undecided.take() {
-            let agreement = Agreement {
-                command,
-                data_name: self.data_name,
-                identity,
-                cluster_meta,
-                disk,
-                transport,
-            };
+            let agreement = Agreement { command, identity, cluster_meta, disk, transport };
             listener = Some(agreement.run::<R>(stance, members, &self.skipped).await?);
             self.skipped.push(command);
         }
@@ -181,20 +163,11 @@ impl SkipStartup {
 
     /// Replaces each entry that has a skipped command with a snapshot. Raft must not start before
     /// this has succeeded, or it could send the entry to a node that would apply the command.
-    pub(crate) async fn finish<R: Runtime>(
-        self,
-        store: &StateMachineStore<R>,
-        disk: &Arc<dyn Disk>,
-    ) -> io::Result<()> {
-        if self.skipped.is_empty() {
-            return Ok(());
-        }
+    pub(crate) async fn finish<R: Runtime>(self, store: &StateMachineStore<R>) -> io::Result<()> {
         for command in &self.skipped {
             compact_through(command.entry, store.clone()).await?;
         }
-        let disk = disk.clone();
-        let data_name = self.data_name;
-        R::blocking(move || markers::set_skip_in_progress(&*disk, data_name, false)).await?
+        Ok(())
     }
 
     /// Tells `state` to skip each decided command that it has not reached yet.

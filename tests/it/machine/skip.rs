@@ -291,20 +291,17 @@ async fn a_follower_that_can_apply_the_command_prevents_the_skip() {
 async fn a_skip_needs_every_member_and_a_pledge_survives_a_restart() {
     let mut cluster = Cluster::with_one_item().await;
     let skip = cluster.poison(700).await;
-    let data_name = cluster.read_file(1, "machine");
     cluster.power_cut();
     // Only node 1 can reach both other members, so only node 1 pledges.
     cluster.network.isolate("n3", &["n2"]);
     let errors = cluster.start_skipping(ALL, &skip).await;
     assert!(errors.len() == 3 && errors[1].contains("node 3 has not responded"), "{errors:#?}");
-    assert_ne!(cluster.read_file(1, "machine"), data_name, "older builds are locked out");
 
     let errors = cluster.start_skipping(&[1], "").await;
     assert!(errors[0].contains("node 2 has not responded"), "{errors:#?}");
     cluster.network.heal();
     cluster.restart(&skip).await;
     cluster.assert_items(&[1]).await;
-    assert_eq!(cluster.read_file(1, "machine"), data_name);
 }
 
 #[tokio::test(start_paused = true)]
