@@ -310,8 +310,8 @@ fn encoding_mismatch(payload_kind: &str, encoding: Encoding) -> Error {
         ErrorCode::Misconfigured,
         format!(
             "this cluster takes {payload_kind} in {encoding} encoding, but the client sent a \
-             different encoding. If the client runs an older sixbells build, upgrade the client. \
-             If the client is still using the encoding of another cluster, reconnect the client"
+             different encoding. If the client is still using the encoding of another cluster, \
+             reconnect the client"
         ),
     )
 }

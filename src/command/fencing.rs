@@ -1,7 +1,7 @@
 //! Computes the fencing token for each run of the leader task.
 //!
-//! - A token exceeds all earlier tokens. It also exceeds the term, because older builds had no
-//!   token for each run, and used the term instead.
+//! - A token exceeds all earlier tokens. It also exceeds the term, because `7095c113` and
+//!   earlier builds may have used the term as a token.
 //! - A token is at least the cluster time in milliseconds.
 //! - After a restore or forced recovery, the old cluster's last token is unknown, and may be ahead
 //!   of the current time if its clocks were fast. Tokens then continue above the new cluster's

@@ -20,7 +20,7 @@
 //! - A command is applied only if its session exists and its sequence number is at least the
 //!   session's floor. Once its response is discarded, it can never be applied again.
 //! - A key's command fingerprint affects only the caller's response. It may differ between members,
-//!   because older builds do not store it.
+//!   because a state that an earlier build stored may lack it.
 //! - Cloning is O(1), because no command can be applied while a snapshot is captured.
 
 mod out_of_order;
@@ -84,8 +84,7 @@ pub(crate) struct SessionTable {
 struct KeyEntry {
     position: u64,
     response: Bytes,
-    /// The command's fingerprint, or 0 if unknown. It is saved in the state's trailer, which older
-    /// builds ignore.
+    /// The command's fingerprint, or 0 if unknown. It is saved in the state's trailer.
     #[serde(skip)]
     fingerprint: u64,
 }
@@ -481,7 +480,7 @@ mod tests {
         assert_eq!(table.check(9, command(id, 2, 0)), DedupResult::Duplicate("ok".into()));
     }
 
-    /// Older builds store a map here, and their snapshots are loaded and compared byte for byte.
+    /// Stored snapshots have a map here, and are loaded and compared byte for byte.
     #[test]
     fn responses_encode_like_a_map() {
         let mut responses = Responses::default();

@@ -177,7 +177,7 @@ impl<R: Runtime> Bootstrap<R> {
 
     async fn release(&self, attempt: Attempt) -> Result<(), Error> {
         let _lock = self.affiliation_lock.lock().await;
-        // An older build may have formed a cluster under the abandoned ID meanwhile.
+        // The node may have committed to another attempt, or received a log, since the poll.
         let is_committed = self.ctx.cluster_meta.affiliation() == Affiliation::Committed(attempt);
         if !is_committed || self.ctx.has_log() {
             return Ok(());

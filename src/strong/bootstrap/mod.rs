@@ -32,8 +32,8 @@
 //! writes. The founders then wait, and ask the operator to decide.
 //!
 //! The argument assumes that a volume is never rolled back or copied, and that every founder follows
-//! these rules; `UPGRADING.md` says what an older build can do. `tests/model` checks [`rules`]
-//! exhaustively, and `cargo jepsen sim --careless` checks the running code.
+//! these rules. `tests/model` checks [`rules`] exhaustively, and `cargo jepsen sim --careless`
+//! checks the running code.
 
 mod commitment;
 mod from_backup;

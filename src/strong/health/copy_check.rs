@@ -139,7 +139,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let peer = Peer { addr: addr.to_owned(), node: Some(self.ctx.identity.node), disk: None };
         match self.call_peer(&peer, rpc::Report, REPORT_TIMEOUT).await {
             Ok(Ok(report)) => report.troubles.iter().all(|it| it.cause != Cause::LostDisk),
-            // An older build has no report.
+            // The process has no report, for example because it is repairing its data.
             Ok(Err(_)) => true,
             Err(_) => false,
         }

@@ -54,7 +54,6 @@ pub(crate) fn announce_replay<R: Runtime>(
                 .map(|(id, member)| Peer { addr: member.addr.clone(), node: Some(*id), disk: None })
                 .collect();
 
-            // Older builds reject the notice, which is harmless.
             let calls = join_all(
                 peers
                     .iter()

@@ -1,7 +1,7 @@
 //! Takes every change of the voters through joint consensus.
 //!
-//! openraft would add or remove a single voter in one step. The admin operations, their diagnosis
-//! and older builds all recognize an unfinished change by its joint configuration.
+//! openraft would add or remove a single voter in one step. The admin operations and their
+//! diagnosis recognize an unfinished change by its joint configuration.
 
 use std::collections::BTreeMap;
 

@@ -57,12 +57,11 @@ use crate::{
 /// request.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// The pipeline depth for a follower that fsyncs each request separately, because it runs an older
-/// build or a custom transport. Every request in flight then adds an fsync to the latency.
+/// The pipeline depth until a follower has replied that its requests share fsyncs. Otherwise, every
+/// request in flight adds an fsync to the latency.
 const SERIAL_IN_FLIGHT_MAX: usize = 8;
 
-/// The most bytes in flight, as a multiple of `Config::append_bytes_max` and in total. A TCP
-/// connection of an older build serves no more than the latter at a time.
+/// The most bytes in flight, as a multiple of `Config::append_bytes_max` and in total.
 const IN_FLIGHT_BATCHES_MAX: u64 = 16;
 const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 

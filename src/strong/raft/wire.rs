@@ -22,7 +22,7 @@ pub(crate) enum AppendReply<R: Runtime> {
     /// The follower does not have the request's `prev_log_id`.
     Conflict {
         /// The follower's last entry, which saves the leader from bisecting the log. It travels in
-        /// the [header](crate::transport::FollowerFlags), where older builds ignore it.
+        /// the [header](crate::transport::FollowerFlags).
         #[serde(skip)]
         log_end: Option<LogId>,
     },

@@ -136,8 +136,7 @@ impl<R: Runtime> ReadBarrier<R> {
         }
     }
 
-    /// Handles a follower's request for the read index. `body` holds its [`Confirmation`], unless
-    /// it runs an older build.
+    /// Handles a follower's request for the read index. `body` holds its [`Confirmation`].
     pub(crate) async fn handle_read_index(
         &self,
         body: &[u8],

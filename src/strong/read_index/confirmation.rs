@@ -34,7 +34,7 @@ use crate::{
     types::ids::LogId,
 };
 
-/// The body of a request for a read index. Older builds send none, and ignore it.
+/// The body of a request for a read index.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Confirmation {
     node_id: u64,

@@ -1,8 +1,8 @@
 //! Joins retries to proposals that are still in flight.
 //!
-//! Older clients time out after one second and resend their command. If every retry were appended
-//! to the log, a slow disk would get even more to write, and no response would ever arrive in time.
-//! A retry therefore waits for the result of the original proposal.
+//! A client that times out resends its command. If every retry were appended to the log, a slow disk
+//! would get even more to write, and no response would ever arrive in time. A retry therefore waits
+//! for the result of the original proposal.
 //!
 //! Tracking every proposal would cost throughput. So only large proposals, and those whose callers
 //! timed out, are tracked, and only until they complete. After that, the session table deduplicates

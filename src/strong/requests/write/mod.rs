@@ -136,8 +136,7 @@ impl<R: Runtime> WriteService<R> {
     ) -> Result<SequenceGuard, Error> {
         let open = || {
             let writes = self.clone();
-            // The ID is random even in a trace, because a leader on an older build may give one
-            // session to requests with equal IDs.
+            // The session outlives the request that opens it, so it does not take that request's ID.
             let open = Proposal::new(
                 random_request_id::<R>(),
                 ProposalKind::OpenSession { sessions_max: self.ctx.config.sessions_max },
