@@ -9,7 +9,7 @@
 //! interval is a multiple of the original one, so members with different intervals still hash some
 //! of the same indexes.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, mem::DropGuard, sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
 
@@ -104,16 +104,6 @@ struct StateHashesInner {
     replay_wait_left: Duration,
 }
 
-/// Clears the busy flag on drop, even if the hashing task is cancelled because its runtime shuts
-/// down.
-struct HashingGuard(Arc<StateHashes>);
-
-impl Drop for HashingGuard {
-    fn drop(&mut self) {
-        self.0.lock().is_busy = false;
-    }
-}
-
 impl StateHashes {
     pub(crate) fn new(interval: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -163,9 +153,10 @@ impl StateHashes {
         index: u64,
         state: impl FnOnce() -> io::Result<Applier> + Send + 'static,
     ) {
-        let guard = HashingGuard(self.clone());
+        // Clear the flag even if the task is cancelled because its runtime shuts down.
+        let guard = DropGuard::new(self.clone(), |hashes| hashes.lock().is_busy = false);
         runtime::spawn::<R>(async move {
-            let HashingGuard(hashes) = &guard;
+            let hashes = &*guard;
             let started = R::Instant::now();
             match low_priority::<R, _>(|| StateHash::of(&state()?)).await.and_then(|hash| hash) {
                 Ok(hash) => hashes.record(index, hash),

@@ -13,6 +13,7 @@
 //!   read can submit its batch, and the node's runtime does the rest.
 
 use std::{
+    mem::DropGuard,
     pin::pin,
     sync::{
         Arc,
@@ -86,7 +87,7 @@ impl<R: Runtime> ReadBatcher<R> {
         fetch_alone: impl FnOnce() -> F,
     ) -> Result<LogId, Error> {
         let is_alone = self.in_flight.fetch_add(1, Ordering::Relaxed) == 0;
-        let _in_flight = InFlight(&self.in_flight);
+        let _in_flight = decrement_on_drop(&self.in_flight);
         if is_alone {
             // Boxed, to keep the futures of the other reads small.
             return Box::pin(fetch_alone()).await;
@@ -218,13 +219,9 @@ impl<R: Runtime> Drop for SubmitOnDrop<'_, R> {
     }
 }
 
-/// Counts a read until it completes or is cancelled.
-struct InFlight<'a>(&'a AtomicUsize);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+/// Counts a read until it completes or is cancelled. The caller has incremented `count`.
+fn decrement_on_drop(count: &AtomicUsize) -> impl Drop {
+    DropGuard::new(count, |count| _ = count.fetch_sub(1, Ordering::Relaxed))
 }
 
 #[cfg(test)]
@@ -260,7 +257,7 @@ mod tests {
             let count = count.clone();
             async move {
                 count.fetch_add(1, Ordering::Relaxed);
-                let _in_flight = InFlight(&count);
+                let _in_flight = decrement_on_drop(&count);
                 let fetched = R::timeout_at(deadline, R::sleep(Duration::from_secs(1))).await;
                 fetched.map(|()| INDEX).map_err(|_elapsed| Error::Unknown("too late".into()))
             }

@@ -100,7 +100,7 @@ impl Handler for SkipResponder {
         // Connections outlive the switch to the regular service, which would not check them again.
         // So accept only nodes that omit this node's disk ID, as polls and probes do.
         let is_probing_node = caller.node.is_some() && !caller.knows_disk;
-        Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.rejection_reason()) }))
+        Box::pin(ready(is_probing_node.ok_or_else(|| self.rejection_reason())))
     }
 }
 

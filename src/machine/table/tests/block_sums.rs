@@ -270,7 +270,10 @@ fn power_cut_while_checkpointing_or_resizing_is_not_corruption() {
         assert_recover(disk.power_cuts(8 * seed, || drop(opened)), &[7]);
         lengths.push(disk.image()[TABLES].len());
 
-        assert!(lengths.windows(2).any(|pair| pair[0] < pair[1]), "it grew: {lengths:?}");
+        assert!(
+            lengths.array_windows().any(|[before, after]| before < after),
+            "it grew: {lengths:?}"
+        );
         assert!(!lengths.is_sorted(), "it shrank: {lengths:?}");
     }
 }
