@@ -734,6 +734,41 @@ fn old_disk_is_refused_once_its_replacement_asks_to_join() {
     assert!(local.check_sync_sender(&digest, &late).is_err());
 }
 
+/// Lets node 2 join `local` as `incarnation`. Returns the authors that `local` then considers lost.
+fn authors_lost_when_peer_joins(local: &mut ProtocolState, incarnation: u64) -> Vec<ReplicaId> {
+    let peer = new_node(ReplicaId { node: 2, incarnation }, 2, 100);
+    local.on_handshake(2, handshake_of(&peer)).unwrap();
+    local.on_record_disk_request(peer.author(), &[].into()).unwrap();
+    local.take_lost_disks().into_iter().flat_map(|disk| disk.authors).collect()
+}
+
+/// In a cluster that an early build founded, a disk may have joined without being recorded.
+#[test]
+fn unrecorded_disk_is_known_to_be_lost_from_its_digests() {
+    for (incarnation, is_new_disk) in [(2, false), (1 << 60, true)] {
+        let [mut local, mut old] = nodes(100);
+        accept(&mut old, NOW).unwrap();
+        replicate(&mut old, &mut local);
+
+        let expected = if is_new_disk { vec![old.author()] } else { Vec::new() };
+        assert_eq!(authors_lost_when_peer_joins(&mut local, incarnation), expected);
+    }
+}
+
+/// A restart forgets the digests, so only the operations are left as evidence.
+#[test]
+fn unrecorded_disk_is_known_to_be_lost_from_its_operations_after_a_restart() {
+    for (incarnation, is_new_disk) in [(2, false), (1 << 60, true)] {
+        let [_, mut old] = nodes(100);
+        let mut restarted = new_node(ReplicaId { node: 1, incarnation: 2 }, 2, 100);
+        restarted.previous_incarnation = 1;
+        restarted.receive(vec![accept(&mut old, NOW).unwrap()]).unwrap();
+
+        let expected = if is_new_disk { vec![old.author()] } else { Vec::new() };
+        assert_eq!(authors_lost_when_peer_joins(&mut restarted, incarnation), expected);
+    }
+}
+
 /// The long replay after a partition must not block local writes.
 #[test]
 fn writes_continue_during_background_replay() {
