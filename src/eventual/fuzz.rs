@@ -14,7 +14,7 @@ use super::{
     },
     wire::{
         relay::{RelayRequest, RelayResponse},
-        sync::{SendOnceExt, StagingExt, SyncRequest, SyncRequestExt, SyncResponse},
+        sync::{LinkExt, SyncRequest, SyncResponse},
     },
 };
 use crate::{
@@ -26,7 +26,6 @@ use crate::{
 
 pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<SyncRequest>(),
-    MessageFuzzer::new::<(SyncRequest, SyncRequestExt)>(),
     MessageFuzzer::new::<HandshakeRequest>(),
     MessageFuzzer::new::<ReceiptRequest>(),
     MessageFuzzer::new::<OperationLogEntry>(),
@@ -38,10 +37,9 @@ pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<Result<(Outcome, Token, ReceiptId), Error>>(),
     MessageFuzzer::new::<Result<Option<ReceiptOutcome>, Error>>(),
     MessageFuzzer::new::<Result<Vec<RevocationNotice>, Error>>(),
-    MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt)>(),
     MessageFuzzer::new::<RelayRequest>(),
     MessageFuzzer::new::<Result<RelayResponse, Error>>(),
-    MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt, StagingExt)>(),
+    MessageFuzzer::new::<(SyncRequest, LinkExt)>(),
     MessageFuzzer::new::<Result<SyncResponse, Error>>(),
 ];
 

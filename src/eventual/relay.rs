@@ -22,8 +22,6 @@
 //!   still proves which process owns that address.
 //! - A sync request is relayed only if its sender has responded at the member's own address. A
 //!   clone thus cannot extend its reach through relays.
-//! - A route is set up only to a build that supports relays. An older build could not send its own
-//!   requests back, so its peer would never learn that it is draining.
 //! - A request passes through each member at most once.
 //! - A relay's own failure is a transport error, and is never mistaken for the target's response.
 //! - Unlike requests on a replication connection, relayed requests can overtake each other.
@@ -51,7 +49,6 @@ use crate::{
     },
     transport::{
         Message, Peer, RpcError,
-        protocol_version::{RELAY_PROTOCOL, Versions},
         rpc::{self, Rpc},
     },
 };
@@ -195,10 +192,10 @@ impl<R: Runtime> RelayService<R> {
         result.is_err() && !tls_failures.contains(target)
     }
 
-    /// Returns whether `target` responds through `relay`, and runs a build that supports relays.
+    /// Returns whether `target` reports its status through `relay`.
     async fn can_relay(&self, relay: &Peer, target: &Peer) -> bool {
         let response = self.ping(target, Some(relay)).await;
-        response.is_ok_and(|it| Versions::from_header(it.request).reply >= RELAY_PROTOCOL)
+        response.is_ok_and(|it| rpc::EventualStatus::read_reply(&it).is_ok())
     }
 
     /// Returns the candidate through which `target` responds first.
@@ -214,18 +211,17 @@ impl<R: Runtime> RelayService<R> {
         None
     }
 
-    /// Returns the peers that this node reaches directly, and whose builds can relay.
+    /// Returns the peers that this node reaches directly.
     fn neighbours(&self) -> Vec<Peer> {
         let mut peers: Vec<_> = self.ctx.membership().replicators().collect();
         peers.retain(|it| self.ctx.transport.relay_for(&it.peer).is_none());
         let protocol = self.store.protocol();
-        let is_usable = |node: u64| {
-            protocol.peers().is_reachable(node) && protocol.peers().supports(node, RELAY_PROTOCOL)
-        };
+        let is_usable =
+            |node: u64| protocol.peers().is_reachable(node) && protocol.peers().has_handshake(node);
         peers.iter().filter(|it| is_usable(it.node_id)).map(|it| it.peer.clone()).collect()
     }
 
-    /// Sends `target` a status request, which every build understands.
+    /// Sends `target` a status request.
     async fn ping(&self, target: &Peer, relay: Option<&Peer>) -> Result<Message, RpcError> {
         let transport = &self.ctx.transport;
         let status = rpc::EventualStatus.message();

@@ -32,8 +32,7 @@ impl OperationLogState {
         while !notices.is_empty()
             && let Some(evicted) = self.feed.evict_if_too_large()
         {
-            // An older build limits only the number of notices. Without this mark, it would
-            // report the response as confirmed after a rollback.
+            // Without its notice, the response must never be reported as confirmed.
             self.outbox.mark_local_unknown([(evicted.author, evicted.sequence)].into());
         }
 

@@ -36,13 +36,12 @@ impl<R: Runtime> PeerProber<R> {
         Self { ctx, store }
     }
 
-    /// Sends a handshake request. Returns `None` if the peer responds with `Error::Refused`, which
-    /// is taken to mean that its build does not support handshakes.
+    /// Sends a handshake request.
     pub(crate) async fn send_handshake(
         &self,
         peer: &Peer,
         timeout: Duration,
-    ) -> Result<Option<HandshakeResponse>, Error> {
+    ) -> Result<HandshakeResponse, Error> {
         let members = self.ctx.membership().members.clone();
         self.send_handshake_with(members, peer, timeout).await
     }
@@ -53,18 +52,14 @@ impl<R: Runtime> PeerProber<R> {
         members: EventualMembership,
         peer: &Peer,
         timeout: Duration,
-    ) -> Result<Option<HandshakeResponse>, Error> {
+    ) -> Result<HandshakeResponse, Error> {
         let node = self.ctx.identity.node;
         let disk_id = self.ctx.identity.disk;
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
         // Instead of a request ID, send our protocol version and a short tag of our cluster ID.
         let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
         let reply = self.ctx.call_peer(peer, handshake.with_header(header), timeout).await?;
-        match HandshakeRequest::read_reply(&reply) {
-            Ok(response) => Ok(Some(response)),
-            Err(Error::Refused(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
+        HandshakeRequest::read_reply(&reply)
     }
 
     /// Fails if another process with this node's ID responds at `local_addr`, this node's address.
@@ -72,7 +67,7 @@ impl<R: Runtime> PeerProber<R> {
         let peer =
             Peer { addr: local_addr.to_owned(), node: Some(self.ctx.identity.node), disk: None };
         // The call fails if the address is unreachable or has another node ID. Neither is a clone.
-        let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
+        let Ok(response) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
         };
         let local = self.store.inspect(|protocol| protocol.author());
@@ -108,7 +103,7 @@ impl<R: Runtime> PeerProber<R> {
         let requests = members.nodes.iter().map(async |(&node, addr)| {
             let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
             match self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await {
-                Ok(Some(it)) => is_member(node, &it.members).then_some(it.version_vector),
+                Ok(it) => is_member(node, &it.members).then_some(it.version_vector),
                 _ if is_member(node, &own_members) => {
                     self.store.inspect(|it| it.peers().replicated_on(&[node].into())).ok()
                 }

@@ -11,16 +11,14 @@
 //! # Invariants
 //!
 //! - An application version is proposed only after every member has reported running it or a later
-//!   one. A cluster's first version operation is proposed only if every member's build can decode
-//!   version operations. A member that has not connected within `CONNECT_TIMEOUT` is assumed to run
-//!   this build.
+//!   one.
 //! - Writes never wait for an RPC. They rely on what each member last reported.
 //! - A cluster whose first command preceded any version operation stays unversioned.
 //! - In clusters created by older builds, operations before the first agreed version keep the
 //!   application version that first applied them. The log records it as
 //!   `OperationLogEntry::InitialAppVersion`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -34,24 +32,19 @@ use crate::{
     eventual::{
         context::EventualContext,
         propose::{Proposer, Token},
+        protocol::ProtocolState,
         store::ProtocolStore,
     },
     handle::require_runtime,
     runtime::{Instant, Runtime},
-    transport::{Caller, peer_versions::PeerVersions, protocol_version::CLUSTER_VERSION_PROTOCOL},
-    types::ids::{NodeId, random_request_id},
+    types::ids::random_request_id,
 };
-
-/// How long a new cluster waits for all members to connect, and how often it checks.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Proposes the initial cluster version and later upgrades.
 pub(crate) struct VersionNegotiator<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ProtocolStore<R>>,
     proposer: Arc<Proposer<R>>,
-    peer_versions: PeerVersions,
 }
 
 impl<R: Runtime> VersionNegotiator<R> {
@@ -60,7 +53,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         store: Arc<ProtocolStore<R>>,
         proposer: Arc<Proposer<R>>,
     ) -> Self {
-        Self { ctx, store, proposer, peer_versions: PeerVersions::default() }
+        Self { ctx, store, proposer }
     }
 
     /// Encodes a command in the cluster's encoding.
@@ -88,44 +81,34 @@ impl<R: Runtime> VersionNegotiator<R> {
         }
     }
 
-    /// Proposes a new cluster's first version. Returns the legacy version instead if a member's
-    /// build cannot decode the proposal.
+    /// Proposes a new cluster's first version.
     async fn propose_initial_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
-        let connect_deadline = deadline.min(R::Instant::now() + CONNECT_TIMEOUT);
-        let mut others = self.ctx.membership().members.ids();
-        others.remove(&self.ctx.identity.node);
-        let all_support = loop {
-            match self.peer_versions.all_support(others.iter(), CLUSTER_VERSION_PROTOCOL) {
-                Some(all_support) => break all_support,
-                None if R::Instant::now() >= connect_deadline => break true,
-                None => R::sleep(POLL_INTERVAL).await,
-            }
+        // The proposal waits until this node has joined. Members report their versions meanwhile.
+        let request_id = random_request_id::<R>();
+        let build_proposal = |protocol: &ProtocolState| {
+            Proposal::new(request_id, ProposalKind::SetVersion(self.initial_version(protocol)), &[])
         };
-        if !all_support {
-            return Ok(ClusterVersion::LEGACY);
-        }
+        let result =
+            self.proposer.build_and_accept(build_proposal, &mut Token::default(), deadline).await;
 
-        // Members that have not reported a version may run an older one. In that case, leave the
-        // application version unset. `propose_app_version_upgrade` raises it later.
-        let app_version = self
-            .store
-            .inspect(|protocol| protocol.peers().min_app_version(self.ctx.machine.app_version))?;
-        let version = match app_version {
-            Some(app_version) => {
-                ClusterVersion::with_agreed_app_version(self.ctx.machine.encoding, app_version)
-            }
-            None => ClusterVersion { encoding: self.ctx.machine.encoding, app_version: 0 },
-        };
-
-        let proposal =
-            Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
-        let result = self.proposer.accept_local(proposal, &mut Token::default(), deadline).await;
         match (self.store.inspect(|protocol| protocol.cluster_version())?, result) {
             // Either our proposal or another member's took effect.
             (Some(version), _) => Ok(version),
             // Only our proposal's outcome is unknown. The client's command was never submitted.
             (None, Err(Error::Unknown(reason))) => Err(Error::Unavailable(reason)),
-            (None, result) => result.map(|_| version),
+            (None, Err(error)) => Err(error),
+            (None, Ok(_)) => self.store.inspect(|protocol| self.initial_version(protocol)),
+        }
+    }
+
+    /// Returns the version with which a new cluster should start.
+    fn initial_version(&self, protocol: &ProtocolState) -> ClusterVersion {
+        let encoding = self.ctx.machine.encoding;
+        match protocol.peers().min_app_version(self.ctx.machine.app_version) {
+            Some(app_version) => ClusterVersion::with_agreed_app_version(encoding, app_version),
+            // A member that has not reported a version may run an older one, so leave the
+            // application version unset. `propose_app_version_upgrade` raises it later.
+            None => ClusterVersion { encoding, app_version: 0 },
         }
     }
 
@@ -145,15 +128,5 @@ impl<R: Runtime> VersionNegotiator<R> {
         if self.proposer.accept_local(proposal, &mut Token::default(), deadline).await.is_ok() {
             tracing::info!(release, "all members now run this application version");
         }
-    }
-
-    /// The peers that have connected to this process.
-    pub(crate) fn callers(&self) -> BTreeSet<NodeId> {
-        self.peer_versions.callers()
-    }
-
-    /// Records the protocol version of a peer that has connected.
-    pub(crate) fn on_peer_connected(&self, caller: Caller) {
-        self.peer_versions.on_connected(caller.node, caller.handshake_info().reads);
     }
 }

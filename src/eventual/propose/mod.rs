@@ -68,12 +68,24 @@ impl<R: Runtime> Proposer<R> {
         token: &mut Token,
         deadline: R::Instant,
     ) -> Result<(Outcome, ReceiptId), Error> {
+        self.build_and_accept(move |_| proposal.clone(), token, deadline).await
+    }
+
+    /// Like [`accept_local`](Self::accept_local), for a proposal that depends on the protocol state
+    /// at the moment when it is accepted.
+    pub(crate) async fn build_and_accept(
+        &self,
+        build_proposal: impl Fn(&ProtocolState) -> Proposal,
+        token: &mut Token,
+        deadline: R::Instant,
+    ) -> Result<(Outcome, ReceiptId), Error> {
         // Stop waiting early enough for the definite error to reach the client.
         let wait_deadline = halfway_to::<R>(deadline);
         let (outcome, receipt, synced) = loop {
             let unblocked = self.ctx.writes_unblocked.notified();
             let (mut results, synced) = self.store.with_protocol(|protocol| {
-                let accepted = self.apply_and_log(protocol, vec![Ok(proposal.clone())])?;
+                let proposal = build_proposal(protocol);
+                let accepted = self.apply_and_log(protocol, vec![Ok(proposal)])?;
                 if matches!(accepted.0[..], [AcceptResult::Accepted(..)]) {
                     token.observe_protocol(protocol);
                 }

@@ -13,8 +13,7 @@ use crate::{
 };
 
 /// Marks the entry of a token whose node ID and incarnation are the count and the timestamp of a
-/// [`FinalCut`]. Tokens are stored by applications and passed on by older builds, so they cannot get
-/// a new field. Those builds find this entry satisfied, and check only the others.
+/// [`FinalCut`]. Applications store tokens, so a token cannot get a new field.
 const CUT_SEQUENCE: u64 = 0;
 
 /// A causal token: the operations and the latest timestamp that a session has observed.

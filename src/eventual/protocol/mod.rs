@@ -516,8 +516,8 @@ impl ProtocolState {
     /// Returns the cluster version according to the tentative state.
     pub(crate) fn cluster_version(&self) -> Option<ClusterVersion> {
         let applier = &self.tentative.current().applier;
-        // Until an application version is agreed, use the lowest that the members report. Builds
-        // that predate version reporting (up to `3820a58`) count as version 0.
+        // Until an application version is agreed, use the lowest that the members report. A member
+        // that has not reported yet counts as version 0.
         applier.version().map(|version| ClusterVersion {
             app_version: version.agreed_app_version().unwrap_or_else(|| {
                 self.peers.min_app_version(applier.running_app_version()).unwrap_or(0)

@@ -50,9 +50,9 @@ pub(crate) struct PeerState {
     /// Whether this node restarted before it had recorded a disk for the peer. Set until it has
     /// looked for operations from an earlier disk.
     pub(super) was_disk_unrecorded: bool,
-    /// The application version, if reported.
+    /// The application version, or `None` before a handshake.
     pub(crate) app_version: Option<u32>,
-    /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
+    /// Whether the peer knows the cluster ID, or `None` before a handshake.
     pub(crate) has_cluster_id: Option<bool>,
     /// How many operations each recent incarnation reported accepting.
     op_counts: BTreeMap<ReplicaId, u64>,
@@ -81,8 +81,6 @@ pub(crate) struct PeerState {
     pub(crate) has_synced: bool,
     /// Whether the peer has responded to a sync request, and so has confirmed the membership.
     pub(crate) has_responded: bool,
-    /// The highest protocol version that the peer understands, or 0 if unknown.
-    pub(crate) protocol_version: u16,
     /// Whether the peer has sent a sync request since the last membership change.
     pub(crate) has_sent_request: bool,
     /// The incarnation that announced that it is leaving, until another one sends a request.

@@ -31,7 +31,7 @@ impl PeerTable {
     }
 
     /// Returns whether `author` differs from the incarnation in the last handshake with `node`.
-    /// Returns `false` if there has been no handshake, as with a build that does not support one.
+    /// Returns `false` if there has been no handshake.
     pub(crate) fn needs_handshake(&self, node: NodeId, author: ReplicaId) -> bool {
         self.by_id
             .get(&node)
@@ -51,17 +51,18 @@ impl PeerTable {
         disk_id != 0 && self.by_id.get(&node).is_some_and(has_other_disk)
     }
 
-    /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
-    pub(crate) fn legacy_peer(&self) -> Option<u64> {
+    /// Returns a reachable peer whose handshake is not recorded. That happens briefly if a member
+    /// is removed and added again during an exchange.
+    pub(crate) fn awaiting_handshake(&self) -> Option<NodeId> {
         self.by_id
             .iter()
             .find(|(_, peer)| peer.is_reachable() && peer.disk_id == 0)
             .map(|(node, _)| *node)
     }
 
-    /// Returns whether a peer understands protocol version `version`.
-    pub(crate) fn supports(&self, node: NodeId, version: u16) -> bool {
-        self.by_id.get(&node).is_some_and(|peer| peer.protocol_version >= version)
+    /// Returns whether a handshake with `node` has succeeded since this node started.
+    pub(crate) fn has_handshake(&self, node: NodeId) -> bool {
+        self.by_id.get(&node).is_some_and(|peer| peer.disk_id != 0)
     }
 
     /// Returns the lowest application version among the members, or `None` if any is unknown.

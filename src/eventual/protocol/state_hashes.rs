@@ -16,14 +16,11 @@ use crate::{
     types::ids::NodeId,
 };
 
-/// A flag in the transmitted operation count. Older builds, which do not set it, hash sessions
-/// differently. The flag keeps their counts from matching ours, so the incompatible hashes are
-/// never compared.
+/// A flag in the transmitted operation count. `7095c113` ignores a hash whose count has no flag.
 const HASH_FORMAT_FLAG: u64 = 1 << 63;
 
 /// Returns the `(count, hash)` pair to send in a digest, with a format flag set in `count`. A state
-/// that contains sets uses `UNORDERED_SETS_FLAG` instead of [`HASH_FORMAT_FLAG`]. Builds that hash
-/// sets in iteration order do not know that flag, and so ignore the hash.
+/// that contains sets uses `UNORDERED_SETS_FLAG` instead of [`HASH_FORMAT_FLAG`].
 pub(crate) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
     let flag = if hash.has_sets { UNORDERED_SETS_FLAG } else { HASH_FORMAT_FLAG };
     (count | flag, hash.value)
@@ -35,7 +32,7 @@ const RETAINED_COUNTS_MAX: usize = 16;
 /// The state hashes that peers have recently reported.
 #[derive(Debug, Default)]
 pub(crate) struct PeerStateHashes {
-    /// Hashes by operation count, then.
+    /// Hashes by operation count, then by node.
     by_count: BTreeMap<u64, BTreeMap<NodeId, u64>>,
     /// Peers whose mismatch has already been logged.
     logged_mismatches: BTreeSet<u64>,
@@ -44,13 +41,12 @@ pub(crate) struct PeerStateHashes {
 }
 
 impl PeerStateHashes {
-    /// Records a peer's hash, unless it comes from an older build or an ignored incarnation.
+    /// Records a peer's hash, unless it comes from an ignored incarnation.
     pub(crate) fn record(&mut self, node: NodeId, author: ReplicaId, (count, hash): (u64, u64)) {
-        let flags = HASH_FORMAT_FLAG | UNORDERED_SETS_FLAG;
-        if count & flags == 0 || self.ignored.get(&node) == Some(&author) {
+        if self.ignored.get(&node) == Some(&author) {
             return;
         }
-        let count = count & !flags;
+        let count = count & !(HASH_FORMAT_FLAG | UNORDERED_SETS_FLAG);
         self.by_count.entry(count).or_default().insert(node, hash);
         while self.by_count.len() > RETAINED_COUNTS_MAX {
             self.by_count.pop_first();

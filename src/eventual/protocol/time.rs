@@ -4,7 +4,7 @@
 //! The methods here supply that time.
 
 use super::ProtocolState;
-use crate::{transport::protocol_version::HLC_OFFSET_PROTOCOL, types::clock_offset::ClockOffset};
+use crate::types::clock_offset::ClockOffset;
 
 impl ProtocolState {
     /// Returns the agreed offset of the HLC from wall-clock time.
@@ -69,9 +69,7 @@ impl ProtocolState {
         let offset_ms = self.skew.needed_hlc_offset(wall_ms, hlc_ms, self.hlc_offset_ms())?;
         debug_assert!(offset_ms > self.hlc_offset_ms(), "the HLC offset only grows");
 
-        // Every member must be able to decode the proposal.
-        let is_supported = self.cluster_version().is_some()
-            && self.peers.by_id.values().all(|peer| peer.protocol_version >= HLC_OFFSET_PROTOCOL);
-        is_supported.then_some(offset_ms)
+        // A cluster's first operation must be the one that sets its version.
+        self.cluster_version().is_some().then_some(offset_ms)
     }
 }

@@ -62,7 +62,7 @@ impl<R: Runtime> Handler for EventualService<R> {
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         let result = self.handshake_info().check_same_cluster(caller.handshake_info());
         if result.is_ok() {
-            self.0.versions.on_peer_connected(caller);
+            self.0.ctx.peer_versions.on_connected(caller.node, caller.handshake_info().reads);
         }
         Box::pin(ready(result))
     }

@@ -47,8 +47,8 @@ pub(crate) enum EventualRequest<'a> {
     Receipt(ReceiptRequest),
     Status(StatusRequest),
     Admin(AdminRequest),
-    /// Replication from a peer. The handler decodes the body, whose layout depends on the peer's
-    /// protocol version.
+    /// Replication from a peer. The handler decodes the body, whose layout depends on the header
+    /// word.
     Sync {
         body: &'a Bytes,
     },

@@ -18,7 +18,7 @@ use crate::{
     eventual::{context::EventualContext, store::ProtocolStore, types::hash_vote::outvoted_by},
     runtime::{Runtime, low_priority},
     state_checks::{
-        divergence::{Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash},
+        divergence::{Divergence, Voters, ensure_resolved, fetch_peer_hashes},
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
     },
     status::state_hash::StateHash,
@@ -96,20 +96,14 @@ impl<R: Runtime> DivergenceDetector<R> {
         let peer_hashes = self.store.protocol().peer_state_hashes(count);
 
         for node in &disagreeing {
-            let comparison = match self.compare_app(*node).await {
-                Some(PeerVersion::Same) if local.has_sets => {
-                    self.compare_set_hashing(*node, count).await
-                }
-                comparison => comparison,
-            };
-            match comparison {
+            match self.compare_app(*node).await {
                 Some(PeerVersion::Same) => {}
                 Some(PeerVersion::Different) => {
                     tracing::info!(
                         node,
                         count,
                         "state hash differs from that of a peer running a different application \
-                         version or sixbells build"
+                         version"
                     );
                     // The next check recounts the votes without this peer.
                     return self.store.with_protocol(|protocol| {
@@ -213,17 +207,6 @@ impl<R: Runtime> DivergenceDetector<R> {
         Error::Stopped(reason.text)
     }
 
-    /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not
-    /// respond.
-    async fn compare_set_hashing(&self, node: NodeId, count: u64) -> Option<PeerVersion> {
-        let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
-        match fetch_state_hash(&self.ctx.transport, node, &addr, count).await {
-            Ok(_) => Some(PeerVersion::Same),
-            Err(Error::Refused(_)) => Some(PeerVersion::Different),
-            Err(_) => None,
-        }
-    }
-
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
     async fn compare_app(&self, node: NodeId) -> Option<PeerVersion> {
@@ -236,19 +219,15 @@ impl<R: Runtime> DivergenceDetector<R> {
         let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
 
-        // An older build rejects this request.
-        let schema = self.ctx.call(&peer, rpc::Schemas, PEER_TIMEOUT).await.ok()?;
-        if schema.is_ok_and(|schema| self.ctx.schemas.state_schema_differs(&schema)) {
+        let schema = self.ctx.call(&peer, rpc::Schemas, PEER_TIMEOUT).await.flatten().ok()?;
+        if self.ctx.schemas.state_schema_differs(&schema) {
             return Some(PeerVersion::Different);
         }
 
-        match self.ctx.call(&peer, rpc::SchemaSummary, PEER_TIMEOUT).await.ok()? {
-            Ok(theirs) => match first_conflict(&self.schema_summary().await.ok()?, &theirs) {
-                None => Some(PeerVersion::Same),
-                Some(_) => Some(PeerVersion::Different),
-            },
-            Err(Error::Refused(_)) => Some(PeerVersion::Different),
-            Err(_) => None,
+        let theirs = self.ctx.call(&peer, rpc::SchemaSummary, PEER_TIMEOUT).await.flatten().ok()?;
+        match first_conflict(&self.schema_summary().await.ok()?, &theirs) {
+            None => Some(PeerVersion::Same),
+            Some(_) => Some(PeerVersion::Different),
         }
     }
 

@@ -14,7 +14,7 @@
 //! - The lock of the stages is taken before that of the protocol state.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -37,7 +37,7 @@ use crate::{
         store::{FsyncReceiver, ProtocolStore},
         wire::{
             digest_base::{self, DigestBase},
-            sync::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
+            sync::{Delivery, LinkExt, SyncMessage, SyncRequest, SyncResponse},
         },
     },
     runtime::{
@@ -72,8 +72,10 @@ struct Incoming {
     /// The number of operations that the request had.
     total: usize,
     dependencies: Vec<Dependency>,
-    /// `None` if the sender's build does not support staging.
-    staging: Option<StagingExt>,
+    /// Whether the sender has further operations for this node.
+    has_more: bool,
+    /// False in a handover, whose response cannot report staged operations.
+    may_stage: bool,
 }
 
 /// The next operations of a request whose dependencies are all here.
@@ -147,47 +149,67 @@ impl<R: Runtime> SyncReceiver<R> {
         }
     }
 
-    /// Handles a sync request, and responds in the format that the sender's build expects.
+    /// Handles a sync request, and responds in the format that its form requires.
     pub(crate) async fn handle_sync(
         self: &Arc<Self>,
         id: RequestId,
         header: u128,
         body: &Bytes,
     ) -> Message {
-        let mut message = match SyncMessage::decode(header, body) {
-            Ok(message) => message,
-            Err(error) => return rpc::reply::<()>(id, &Err(error)),
-        };
-        let sender = message.request.digest.node_id;
-        let known = self.bases.lock().get(&sender).cloned();
-        let base = match digest_base::expand_request(&mut message, known) {
-            Ok(base) => base,
-            Err(error) => return rpc::reply::<()>(id, &Err(error)),
-        };
-
-        match (self.receive(message).await, base) {
-            (Ok(mut response), Some(base)) => {
-                base.shorten_response(&mut response);
-                let mut bases = self.bases.lock();
-                bases.retain(|node, _| response.digest.members.contains(node));
-                bases.insert(sender, base);
-                rpc::reply(id, &Ok(response))
+        match SyncMessage::decode(header, body) {
+            Ok(SyncMessage { request, link: Some(link) }) => {
+                rpc::reply(id, &self.receive_on_link(request, link).await)
             }
-            (result, _) => rpc::reply(id, &result.map(|response| response.digest)),
+            Ok(SyncMessage { request, link: None }) => {
+                rpc::reply(id, &self.receive(request, None).await.map(|response| response.digest))
+            }
+            Err(error) => rpc::reply::<()>(id, &Err(error)),
         }
     }
 
+    /// Receives a replication task's request, whose vectors are relative to a base.
+    async fn receive_on_link(
+        self: &Arc<Self>,
+        mut request: SyncRequest,
+        link: LinkExt,
+    ) -> Result<SyncResponse, Error> {
+        let sender = request.digest.node_id;
+        let known = self.bases.lock().get(&sender).cloned();
+        let base = digest_base::expand_request(&mut request, link.vectors, known)?;
+
+        let mut response = self.receive(request, Some(link)).await?;
+
+        base.shorten_response(&mut response);
+        let mut bases = self.bases.lock();
+        bases.retain(|node, _| response.digest.members.contains(node));
+        bases.insert(sender, base);
+        Ok(response)
+    }
+
     /// Merges or stages a request's operations, and returns once the merged ones are durable.
-    async fn receive(self: &Arc<Self>, message: SyncMessage) -> Result<SyncResponse, Error> {
-        let SyncMessage { request, ext, send_once, staging } = message;
-        let SyncRequestExt { responses, acked_notices, is_draining } = ext.unwrap_or_default();
-        let SendOnceExt { dependencies, wanted_members, is_relayed } =
-            send_once.unwrap_or_default();
+    async fn receive(
+        self: &Arc<Self>,
+        request: SyncRequest,
+        link: Option<LinkExt>,
+    ) -> Result<SyncResponse, Error> {
+        let SyncRequest { digest, operations, responses, acked_notices, is_draining } = request;
         let source = Source::Request { acked_notices, is_draining };
-        let sender = request.digest.author();
-        let total = request.operations.len();
-        let mut incoming =
-            Incoming { rest: Delivery::new(request, responses), total, dependencies, staging };
+        let sender = digest.author();
+        let mut incoming = Incoming {
+            total: operations.len(),
+            rest: Delivery::new(digest, operations, responses),
+            dependencies: Vec::new(),
+            has_more: false,
+            may_stage: link.is_some(),
+        };
+        let mut wanted_members = BTreeSet::new();
+        let mut is_relayed = false;
+        if let Some(link) = link {
+            incoming.dependencies = link.dependencies;
+            incoming.has_more = link.has_more;
+            wanted_members = link.wanted_members;
+            is_relayed = link.is_relayed;
+        }
 
         // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
         // deadlock, because two requests may each contain operations that the other one needs.
@@ -251,7 +273,7 @@ impl<R: Runtime> SyncReceiver<R> {
         let ready = protocol.ready_count(&incoming.dependencies, staged).unwrap_or(usize::MAX);
         let taken = incoming.total - incoming.rest.operations.len();
         let count = ready.min(incoming.total).saturating_sub(taken);
-        let has_more = incoming.staging.is_some_and(|staging| staging.has_more);
+        let has_more = incoming.has_more;
         if count == 0 {
             if let Some(stage) = stages.get_mut(&sender) {
                 stage.on_request(&incoming.rest.digest, has_more);
@@ -266,7 +288,7 @@ impl<R: Runtime> SyncReceiver<R> {
             || commands >= BACKGROUND_REPLAY_MIN
             || stages.contains_key(&sender)
             || self.is_replaying.load(Ordering::Relaxed);
-        if incoming.staging.is_none() || !should_wait {
+        if !incoming.may_stage || !should_wait {
             return Ok(Part::Ready(delivery));
         }
 

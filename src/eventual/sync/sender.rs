@@ -39,13 +39,10 @@ use crate::{
         relay::RelayService,
         snapshots::compaction::SnapshotService,
         store::ProtocolStore,
-        types::{SyncDigest, digest::contains_op},
+        types::digest::contains_op,
         wire::{
             digest_base::{self, DigestBase},
-            sync::{
-                SendOnceExt, StagingExt, SyncMessage, SyncRequest, SyncRequestExt, SyncResponse,
-                VectorEncoding,
-            },
+            sync::{LinkExt, SyncMessage, SyncRequest, SyncResponse, VectorEncoding},
         },
     },
     runtime::{
@@ -55,12 +52,7 @@ use crate::{
     },
     status::eventual::VersionVector,
     storage::ignore_flush_result,
-    transport::{
-        Message, Peer,
-        protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, SYNC_EXT_PROTOCOL},
-        rpc,
-        transfer::send_window::SendWindow,
-    },
+    transport::{Peer, rpc, transfer::send_window::SendWindow},
     types::ids::NodeId,
 };
 
@@ -78,20 +70,6 @@ struct LinkState {
     staged: VersionVector,
     /// Whether the peer takes no more operations for now.
     is_full: bool,
-}
-
-/// Decodes the response to a request with the given base, or from a build that has no bases.
-fn read_response(reply: &Message, base: Option<&DigestBase>) -> Result<SyncResponse, Error> {
-    let Some(base) = base else { return rpc::read_reply::<SyncDigest>(reply).map(Into::into) };
-    let mut response: SyncResponse = rpc::read_reply(reply)?;
-    base.expand_response(&mut response);
-    Ok(response)
-}
-
-/// Returns how many operations in arrival order must be sent to `node` even if another member
-/// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
-fn overdue_count(protocol: &ProtocolState, node: NodeId, timer: &OverdueTimer) -> u64 {
-    if protocol.peers().supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
 }
 
 /// Runs one replication task for each peer.
@@ -257,22 +235,25 @@ impl<R: Runtime> SyncSender<R> {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
-        let (mut message, durable_count, is_draining) = self.store.with_protocol(|protocol| {
+        let (mut request, mut ext, durable_count) = self.store.with_protocol(|protocol| {
             let batch = if may_send && !is_relayed && !*is_full {
-                protocol.batch_for(node, bytes_max, overdue_count(protocol, node, timer), staged)
+                protocol.batch_for(node, bytes_max, timer.overdue_count(), staged)
             } else {
                 // Unless this is a relay, a batch may follow, which a merge should wait for.
                 Batch { has_more: !is_relayed, ..Batch::default() }
             };
-            let message = self.build_request(protocol, node, batch, is_relayed);
-            Ok((message, protocol.arrivals().durable_count(), protocol.is_draining()))
+            let (request, ext) = self.build_request(protocol, batch, is_relayed);
+            Ok((request, ext, protocol.arrivals().durable_count()))
         })?;
 
         // If the exchange fails, the next one drops the base, which the peer may never have received.
-        *base = digest_base::shorten_request(&mut message, base.take());
-        let last_sent = message.request.operations.last().map(|last| (last.author, last.sequence));
+        let request_base =
+            digest_base::shorten_request(&mut request, &mut ext.vectors, base.take());
+        let base = base.insert(request_base);
+        let is_draining = request.is_draining;
+        let last_sent = request.operations.last().map(|last| (last.author, last.sequence));
         let sent = last_sent.is_some();
-        let request = message.encode();
+        let request = SyncMessage { request, link: Some(ext) }.encode();
 
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
@@ -288,7 +269,8 @@ impl<R: Runtime> SyncSender<R> {
         let reply = reply?;
 
         let received_uptime_ms = self.ctx.wall_clock.uptime_ms();
-        let response = read_response(&reply, base.as_ref())?;
+        let mut response: SyncResponse = rpc::read_reply(&reply)?;
+        base.expand_response(&mut response);
         let digest = response.digest;
         *staged = response.staged;
         *is_full = response.is_full;
@@ -332,10 +314,12 @@ impl<R: Runtime> SyncSender<R> {
             if is_draining {
                 protocol.record_leave_ack(node, is_relayed);
             }
-            let overdue_count = overdue_count(protocol, node, timer);
             Ok(Ok(sent
                 && !*is_full
-                && !protocol.batch_for(node, 0, overdue_count, staged).operations.is_empty()))
+                && !protocol
+                    .batch_for(node, 0, timer.overdue_count(), staged)
+                    .operations
+                    .is_empty()))
         })?;
 
         self.ctx.finality_wakeup.notify_one();
@@ -358,32 +342,32 @@ impl<R: Runtime> SyncSender<R> {
         }
     }
 
-    /// Builds a sync request with the extensions that the peer understands.
+    /// Builds a sync request with complete vectors.
     fn build_request(
         &self,
         protocol: &mut ProtocolState,
-        node: NodeId,
         batch: Batch,
         is_relayed: bool,
-    ) -> SyncMessage {
+    ) -> (SyncRequest, LinkExt) {
         let Batch { operations, dependencies, has_more } = batch;
         let arrivals = protocol.arrivals();
-        let ext = protocol.peers().supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
+        let request = SyncRequest {
             responses: operations.iter().map(|o| arrivals.response_of(o).cloned()).collect(),
+            operations,
             acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
             is_draining: protocol.is_draining(),
-        });
-        let send_once = protocol.peers().supports(node, RELAY_PROTOCOL).then(|| {
-            let silent_since_ms = self.ctx.wall_clock.uptime_ms() - self.overdue_ms();
-            let wanted_members = protocol.peers().silent_members(silent_since_ms);
-            SendOnceExt { dependencies, wanted_members, is_relayed }
-        });
-        let staging = protocol.peers().supports(node, STAGING_PROTOCOL).then(|| {
-            let id = self.next_base_id.fetch_add(1, Ordering::Relaxed);
-            StagingExt { has_more, vectors: VectorEncoding::NewBase(id) }
-        });
-        let digest = protocol.next_digest(self.ctx.wall_clock.now_ms());
-        SyncMessage { request: SyncRequest { digest, operations }, ext, send_once, staging }
+            digest: protocol.next_digest(self.ctx.wall_clock.now_ms()),
+        };
+
+        let silent_since_ms = self.ctx.wall_clock.uptime_ms() - self.overdue_ms();
+        let ext = LinkExt {
+            dependencies,
+            wanted_members: protocol.peers().silent_members(silent_since_ms),
+            is_relayed,
+            has_more,
+            vectors: VectorEncoding::NewBase(self.next_base_id.fetch_add(1, Ordering::Relaxed)),
+        };
+        (request, ext)
     }
 
     fn overdue_ms(&self) -> i64 {

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use super::sync::{SyncMessage, SyncResponse, VectorEncoding};
+use super::sync::{SyncRequest, SyncResponse, VectorEncoding};
 use crate::{
     error::Error,
     status::eventual::{ReplicaId, VersionVector},
@@ -28,15 +28,14 @@ pub(crate) struct DigestBase {
 }
 
 impl DigestBase {
-    /// Returns the base that `message` introduces, if it does.
-    fn from_request(message: &SyncMessage) -> Option<Self> {
-        let VectorEncoding::NewBase(id) = message.staging?.vectors else { return None };
-        Some(Self {
-            sender: message.request.digest.author(),
+    /// Returns the base that a complete request introduces.
+    fn new(request: &SyncRequest, id: u64) -> Self {
+        Self {
+            sender: request.digest.author(),
             id,
-            version_vector: message.request.digest.version_vector.clone(),
-            acked_notices: message.ext.as_ref()?.acked_notices.clone(),
-        })
+            version_vector: request.digest.version_vector.clone(),
+            acked_notices: request.acked_notices.clone(),
+        }
     }
 
     pub(crate) fn shorten_response(&self, response: &mut SyncResponse) {
@@ -51,48 +50,46 @@ impl DigestBase {
 }
 
 /// Replaces the vectors of a complete request by their differences from `acknowledged`, unless that
-/// base is outdated. Returns the request's base, or `None` if the receiver's build has no bases.
+/// base is outdated. Returns the request's base.
 pub(crate) fn shorten_request(
-    message: &mut SyncMessage,
+    request: &mut SyncRequest,
+    vectors: &mut VectorEncoding,
     acknowledged: Option<DigestBase>,
-) -> Option<DigestBase> {
-    let Some(base) = acknowledged else { return DigestBase::from_request(message) };
-    let digest = &mut message.request.digest;
-    let ext = message.ext.as_mut()?;
-    let staging = message.staging.as_mut()?;
+) -> DigestBase {
+    let Some(base) = acknowledged else { return DigestBase::new(request, vectors.base_id()) };
 
     // Only one run of each member writes at a time. Any further entries are from runs that have
     // ended, and would be repeated in every request.
-    let version_vector = difference(&digest.version_vector, &base.version_vector);
-    let acked_notices = difference(&ext.acked_notices, &base.acked_notices);
-    if version_vector.len().max(acked_notices.len()) > digest.members.len() {
-        return DigestBase::from_request(message);
+    let version_vector = difference(&request.digest.version_vector, &base.version_vector);
+    let acked_notices = difference(&request.acked_notices, &base.acked_notices);
+    if version_vector.len().max(acked_notices.len()) > request.digest.members.len() {
+        return DigestBase::new(request, vectors.base_id());
     }
 
-    digest.version_vector = version_vector;
-    ext.acked_notices = acked_notices;
-    staging.vectors = VectorEncoding::Difference(base.id);
-    Some(base)
+    request.digest.version_vector = version_vector;
+    request.acked_notices = acked_notices;
+    *vectors = VectorEncoding::Difference(base.id);
+    base
 }
 
 /// Reverses [`shorten_request`]. `known` is the latest base from the sender's node. Returns the
-/// request's base, or `None` if the sender's build has no bases.
+/// request's base.
 pub(crate) fn expand_request(
-    message: &mut SyncMessage,
+    request: &mut SyncRequest,
+    vectors: VectorEncoding,
     known: Option<Arc<DigestBase>>,
-) -> Result<Option<Arc<DigestBase>>, Error> {
-    let vectors = message.staging.map(|staging| staging.vectors);
-    let (Some(VectorEncoding::Difference(id)), Some(ext)) = (vectors, &mut message.ext) else {
-        return Ok(DigestBase::from_request(message).map(Arc::new));
+) -> Result<Arc<DigestBase>, Error> {
+    let VectorEncoding::Difference(id) = vectors else {
+        return Ok(Arc::new(DigestBase::new(request, vectors.base_id())));
     };
-    let digest = &mut message.request.digest;
+    let digest = &mut request.digest;
     let Some(base) = known.filter(|base| base.sender == digest.author() && base.id == id) else {
         return Err(Error::invalid("the request refers to a digest that this node does not have"));
     };
 
     digest.version_vector = expand(&digest.version_vector, &base.version_vector);
-    ext.acked_notices = expand(&ext.acked_notices, &base.acked_notices);
-    Ok(Some(base))
+    request.acked_notices = expand(&request.acked_notices, &base.acked_notices);
+    Ok(base)
 }
 
 /// Returns the entries of `vector` that differ from `base`. An entry that `vector` lacks is 0.

@@ -1,8 +1,11 @@
 //! The sync request of anti-entropy replication, and its response.
 //!
-//! Every build understands [`SyncRequest`], and responds with its digest. Each extension is appended
-//! only for peers whose protocol version supports it, and the header word gives that version. A
-//! request with a [`StagingExt`] gets a [`SyncResponse`].
+//! A request has two forms, which the version in its header word tells apart:
+//!
+//! | Form | Body | Response |
+//! |---|---|---|
+//! | Replication | [`SyncRequest`], then [`LinkExt`] | [`SyncResponse`] |
+//! | The handover after a split brain | [`SyncRequest`] | [`SyncDigest`] |
 
 use std::collections::BTreeSet;
 
@@ -20,22 +23,23 @@ use crate::{
     status::eventual::VersionVector,
     transport::{
         Kind, Message,
-        protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, Versions, pack_versions},
+        protocol_version::{Versions, pack_versions},
         rpc::decode_request,
     },
     types::ids::NodeId,
 };
+
+/// The version in the header word of a request with a [`LinkExt`].
+const REPLICATION_FORM: u16 = 14;
+
+/// The version in the header word of a request without one.
+const HANDOVER_FORM: u16 = 12;
 
 /// A sync request: the sender's digest, and operations that the receiver is missing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SyncRequest {
     pub(crate) digest: SyncDigest,
     pub(crate) operations: Vec<Operation>,
-}
-
-/// The fields that protocol version 11 added to a sync request.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct SyncRequestExt {
     /// The tentative response to each operation, where known.
     pub(crate) responses: Vec<Option<LoggedResponse>>,
     /// For each author, how far its revocation notices have been acknowledged.
@@ -44,20 +48,15 @@ pub(crate) struct SyncRequestExt {
     pub(crate) is_draining: bool,
 }
 
-/// The fields that protocol version 13 added to a sync request.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct SendOnceExt {
+/// The part of a sync request that only a replication task sends.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LinkExt {
     /// The operations that the request omits, because their authors send them directly.
     pub(crate) dependencies: Vec<Dependency>,
     /// The members whose operations the sender asks the receiver to pass on.
     pub(crate) wanted_members: BTreeSet<NodeId>,
     /// Whether the request comes through a relay, so that the sender's operations do not.
     pub(crate) is_relayed: bool,
-}
-
-/// The fields that protocol version 14 added to a sync request.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct StagingExt {
     /// Whether the sender has further operations for the receiver.
     pub(crate) has_more: bool,
     /// The encoding of the digest's version vector and of the acknowledged notices.
@@ -74,7 +73,14 @@ pub(crate) enum VectorEncoding {
     Difference(u64),
 }
 
-/// The response to a sync request. Before protocol version 14, it consists only of the digest.
+impl VectorEncoding {
+    pub(super) fn base_id(self) -> u64 {
+        let (Self::NewBase(id) | Self::Difference(id)) = self;
+        id
+    }
+}
+
+/// The response to a replication task's request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SyncResponse {
     /// On the wire, its version vector is a difference from the request's base.
@@ -86,55 +92,35 @@ pub(crate) struct SyncResponse {
     pub(crate) is_full: bool,
 }
 
-impl From<SyncDigest> for SyncResponse {
-    fn from(digest: SyncDigest) -> Self {
-        Self { digest, staged: VersionVector::new(), is_full: false }
-    }
-}
-
-/// A sync request with its extensions. A peer that supports one supports all earlier ones.
+/// A sync request in either form.
 #[derive(Debug)]
 pub(crate) struct SyncMessage {
     pub(crate) request: SyncRequest,
-    pub(crate) ext: Option<SyncRequestExt>,
-    pub(crate) send_once: Option<SendOnceExt>,
-    pub(crate) staging: Option<StagingExt>,
+    /// `None` in a handover.
+    pub(crate) link: Option<LinkExt>,
 }
 
 impl SyncMessage {
     pub(crate) fn encode(&self) -> Message {
-        let request = &self.request;
-        let (header, body) = match (&self.ext, &self.send_once, &self.staging) {
-            (None, ..) => (0, codec::encode(request)),
-            (Some(ext), None, _) => {
-                (pack_versions(RELAY_PROTOCOL - 1, 0), codec::encode(&(request, ext)))
-            }
-            (Some(ext), Some(send_once), None) => {
-                (pack_versions(RELAY_PROTOCOL, 0), codec::encode(&(request, ext, send_once)))
-            }
-            (Some(ext), Some(send_once), Some(staging)) => (
-                pack_versions(STAGING_PROTOCOL, 0),
-                codec::encode(&(request, ext, send_once, staging)),
-            ),
+        let (form, body) = match &self.link {
+            Some(link) => (REPLICATION_FORM, codec::encode(&(&self.request, link))),
+            None => (HANDOVER_FORM, codec::encode(&self.request)),
         };
-        Message { kind: Kind::Sync, request: header, body: body.into() }
+        Message { kind: Kind::Sync, request: pack_versions(form, 0), body: body.into() }
     }
 
-    /// Decodes a request and the extensions that its header word announces.
+    /// Decodes a request in the form that its header word announces.
     pub(crate) fn decode(header: u128, body: &Bytes) -> Result<Self, Error> {
-        let version = Versions::from_header(header).requester;
-        Ok(if header == 0 {
-            Self { request: decode_request(body)?, ext: None, send_once: None, staging: None }
-        } else if version < RELAY_PROTOCOL {
-            let (request, ext) = decode_request(body)?;
-            Self { request, ext: Some(ext), send_once: None, staging: None }
-        } else if version < STAGING_PROTOCOL {
-            let (request, ext, send_once) = decode_request(body)?;
-            Self { request, ext: Some(ext), send_once: Some(send_once), staging: None }
-        } else {
-            let (request, ext, send_once, staging) = decode_request(body)?;
-            Self { request, ext: Some(ext), send_once: Some(send_once), staging: Some(staging) }
-        })
+        match Versions::from_header(header).requester {
+            REPLICATION_FORM => {
+                let (request, link) = decode_request(body)?;
+                Ok(Self { request, link: Some(link) })
+            }
+            HANDOVER_FORM => Ok(Self { request: decode_request(body)?, link: None }),
+            // `7095c113` sends form 0 if it has recorded no handshake with this node. This error
+            // makes it repeat the handshake.
+            form => Err(Error::invalid(format!("the sync request has the unknown form {form}"))),
+        }
     }
 }
 
@@ -149,9 +135,13 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn new(request: SyncRequest, mut responses: Vec<Option<LoggedResponse>>) -> Self {
-        responses.resize(request.operations.len(), None);
-        Self { digest: request.digest, operations: request.operations, responses }
+    pub(crate) fn new(
+        digest: SyncDigest,
+        operations: Vec<Operation>,
+        mut responses: Vec<Option<LoggedResponse>>,
+    ) -> Self {
+        responses.resize(operations.len(), None);
+        Self { digest, operations, responses }
     }
 
     pub(crate) fn empty(digest: SyncDigest) -> Self {
@@ -165,5 +155,65 @@ impl Delivery {
             operations: self.operations.drain(..count).collect(),
             responses: self.responses.drain(..count).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        error::ErrorCode, eventual::types::HlcTimestamp, status::eventual::ReplicaId,
+        transport::rpc::tests::pin,
+    };
+
+    fn request() -> SyncRequest {
+        let author = ReplicaId { node: 1, incarnation: 2 };
+        let digest = SyncDigest {
+            node_id: 1,
+            members: [1].into(),
+            wall_ms: 3,
+            version_vector: VersionVector::new(),
+            closed_timestamp: HlcTimestamp(4),
+            last_local_op: (author, 5),
+            state_hash: None,
+        };
+        SyncRequest {
+            digest,
+            operations: Vec::new(),
+            responses: vec![None],
+            acked_notices: [(author, 6)].into(),
+            is_draining: true,
+        }
+    }
+
+    #[test]
+    fn both_forms_have_the_bytes_of_protocol_version_19() {
+        let link = LinkExt {
+            dependencies: Vec::new(),
+            wanted_members: [7].into(),
+            is_relayed: false,
+            has_more: true,
+            vectors: VectorEncoding::Difference(8),
+        };
+        pin(request(), "01_ 01_01_ 03_ 00_ 04_ 01_02_05_ 00  00_ 01_00 01_01_02_06_ 01");
+        pin(&link, "00_ 01_07_ 00 01 01.08_");
+
+        for (form, link) in [(12, None), (14, Some(link))] {
+            let mut body = codec::encode(&request());
+            body.extend(link.iter().flat_map(codec::encode));
+
+            let message = SyncMessage { request: request(), link }.encode();
+            assert_eq!(message.request, pack_versions(form, 0));
+            assert_eq!(message.body, body);
+            let decoded = SyncMessage::decode(message.request, &message.body).unwrap();
+            assert_eq!(decoded.encode(), message);
+        }
+    }
+
+    /// A sender responds to this code by repeating its handshake.
+    #[test]
+    fn request_without_a_form_is_invalid() {
+        let body = codec::encode(&request()).into();
+        assert_eq!(SyncMessage::decode(0, &body).unwrap_err().code(), ErrorCode::Invalid);
     }
 }

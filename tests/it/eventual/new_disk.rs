@@ -97,21 +97,6 @@ async fn new_disk_joins_while_a_member_drains() {
     assert_eq!(cluster.pay(3, 1).await, Ok(98));
 }
 
-#[tokio::test(start_paused = true)]
-async fn new_disk_joins_beside_an_older_build() {
-    for older in [1, 3] {
-        let mut cluster = EventualCluster::new(Config::default());
-        *cluster.traffic.older_build.lock().unwrap() = Some(older);
-        cluster.start_all().await;
-        cluster.pay(3, 1).await.unwrap();
-        cluster.converge().await;
-
-        swap_disk(&mut cluster, 3, NodeStorage::default()).await;
-        assert_eq!(cluster.pay(3, 1).await, Ok(98), "node {older} is older");
-        cluster.assert_converges_to(98).await;
-    }
-}
-
 fn block_only(cluster: &EventualCluster, links: &[(u64, u64)]) {
     *cluster.traffic.blocked.lock().unwrap() = links.iter().copied().collect();
 }

@@ -10,9 +10,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::{
-    EventualCluster, IDS, NodeStorage, OLDER_PROTOCOL, assert_refused, eventually,
-};
+use crate::support::{EventualCluster, IDS, NodeStorage, assert_refused, eventually};
 
 /// Starts a cluster in which nodes 1 and 3 can reach only node 2.
 async fn hub_and_spoke() -> EventualCluster {
@@ -412,36 +410,4 @@ async fn new_address_of_a_spoke_reaches_the_hub() {
     cluster.nodes[&1].add(3, "n5").await.unwrap();
     cluster.start_node_at(3, "n5").await;
     pay_everywhere(&cluster).await;
-}
-
-/// An older build cannot wait for omitted operations, and neither uses nor acts as a relay.
-#[tokio::test(start_paused = true)]
-#[ignore = "slow: run by .ci/run"]
-async fn older_member_gets_complete_requests_in_its_own_format() {
-    for older in IDS {
-        let mut cluster = EventualCluster::start_paused().await;
-        cluster.shut_down(older).await;
-        *cluster.traffic.older_build.lock().unwrap() = Some(older);
-        cluster.start_node(older).await;
-        pay_everywhere(&cluster).await;
-        cluster.traffic.sync_versions.lock().unwrap().clear();
-        let copies = count_copies(&cluster).await;
-        assert!(copies.iter().any(|copies| *copies > 2), "older node {older}: {copies:?}");
-
-        // Operations still get around a broken link, and become final once it is repaired.
-        cluster.network.isolate("n1", &["n3"]);
-        for id in IDS {
-            cluster.pay(id, 1).await.unwrap();
-        }
-        let have = |id: u64| cluster.nodes[&id].status().have;
-        eventually("the hub has relayed the writes", || have(1) == have(3)).await;
-        TokioRuntime::sleep(Duration::from_secs(5)).await;
-        assert!(cluster.nodes.values().all(|node| node.status().relayed.is_empty()), "{older}");
-
-        cluster.network.heal();
-        cluster.assert_converges_to(91).await;
-        for (from, to, version) in cluster.traffic.sync_versions.lock().unwrap().iter() {
-            assert_eq!(*version <= OLDER_PROTOCOL, [from, to].contains(&&older), "{from} to {to}");
-        }
-    }
 }

@@ -67,7 +67,7 @@ async fn folded_token_is_served_during_a_partition() {
     assert_eq!(cluster.nodes[&3].session(token).read(()).await, Ok(100));
 }
 
-/// A released build lists every incarnation in its tokens.
+/// Applications may have stored tokens from early builds, which list every incarnation.
 #[tokio::test(start_paused = true)]
 async fn unfolded_token_is_served_and_replaced() {
     let mut cluster = EventualCluster::start_paused().await;

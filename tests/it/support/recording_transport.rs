@@ -1,5 +1,4 @@
-//! A transport wrapper that records requests, and can duplicate, delay or block them. It can also
-//! make a node in eventual mode look like an older build.
+//! A transport wrapper that records requests, and can duplicate, delay or block them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,13 +9,10 @@ use std::{
 use sixbells::{
     ErrorCode,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::{Kind, Lane, Message, RpcError, Transport},
+    transport::{Kind, Message, RpcError, Transport},
 };
 
 use crate::support::{Call, Hosts, intercept};
-
-/// The last protocol version without relaying.
-pub(crate) const OLDER_PROTOCOL: u16 = 12;
 
 /// The requests recorded by all of a cluster's transports. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -32,13 +28,8 @@ pub(crate) struct Traffic {
     pub(crate) untrusted: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// The extra latency of the RPCs of each (caller, target) pair.
     pub(crate) delays: Arc<Mutex<BTreeMap<(u64, u64), Duration>>>,
-    /// A node whose handshakes and status requests in eventual mode use [`OLDER_PROTOCOL`], in both
-    /// directions.
-    pub(crate) older_build: Arc<Mutex<Option<u64>>>,
     /// The (caller, target) pairs that have carried a handshake in eventual mode.
     pub(crate) handshakes: Arc<Mutex<BTreeSet<(u64, u64)>>>,
-    /// The (caller, target, protocol version) of the sync requests that were not relayed.
-    pub(crate) sync_versions: Arc<Mutex<BTreeSet<(u64, u64, u16)>>>,
 }
 
 impl Traffic {
@@ -63,7 +54,7 @@ impl Traffic {
     /// Sends a call of the node `caller`, twice if it is of `duplicate_kind`.
     async fn send(
         self,
-        mut call: Call,
+        call: Call,
         caller: Option<u64>,
         duplicate_kind: Option<Kind>,
     ) -> Result<Message, RpcError> {
@@ -88,24 +79,9 @@ impl Traffic {
         if kind == Kind::Probe {
             self.handshakes.lock().unwrap().extend(link);
         }
-        let is_sync = kind == Kind::Sync && call.lane == Lane::Log;
-        if let Some((from, to)) = link.filter(|_| is_sync) {
-            let version = u16::try_from(call.request.request & 0xffff).unwrap();
-            self.sync_versions.lock().unwrap().insert((from, to, version));
-        }
-        let older_build = *self.older_build.lock().unwrap();
-        let is_older = older_build.is_some() && [caller, call.to.node].contains(&older_build);
         let delay = link.and_then(|link| self.delays.lock().unwrap().get(&link).copied());
         if let Some(delay) = delay {
             TokioRuntime::sleep(delay).await;
-        }
-        if is_older && kind == Kind::Probe {
-            return call.send().await.map(with_older_protocol);
-        }
-        if is_older && kind == Kind::Status && call.request.request != 0 {
-            // The lowest 16 bits limit the protocol version of the reply.
-            call.request.request = call.request.request & !0xffff | u128::from(OLDER_PROTOCOL);
-            return call.send().await;
         }
         if duplicate_kind != Some(kind) {
             let reply = call.send().await?;
@@ -148,15 +124,4 @@ impl Hosts {
         });
         traffic
     }
-}
-
-/// Changes the protocol version in a successful handshake response, where it precedes the uptime.
-fn with_older_protocol(mut reply: Message) -> Message {
-    let mut body = reply.body.to_vec();
-    if body.starts_with(&[0; 4]) {
-        let end = body.len() - size_of::<u64>();
-        body[end - size_of::<u16>()..end].copy_from_slice(&OLDER_PROTOCOL.to_le_bytes());
-    }
-    reply.body = body.into();
-    reply
 }

@@ -65,11 +65,7 @@ fn restarted_node(wall_ms: u64) -> ProtocolState {
         ProtocolState::open(1, 1, &[1, 2, 3].into(), protocol_config, initial, recovered).unwrap();
     protocol.correct_implausible_clock(wall_ms);
     protocol.raise_ceiling(HlcTimestamp(u64::MAX));
-    protocol
-        .peers
-        .by_id
-        .values_mut()
-        .for_each(|peer| (peer.consecutive_failures, peer.protocol_version) = (Some(0), 11));
+    protocol.peers.by_id.values_mut().for_each(|peer| peer.consecutive_failures = Some(0));
     protocol
 }
 
@@ -174,11 +170,6 @@ fn hlc_offset_requires_all_preconditions() {
         None,
         "most clocks have lost their batteries"
     );
-    let with_legacy_peer = |it: &mut ProtocolState| {
-        sample_peers(it, NOW, NOW);
-        it.peers.by_id.get_mut(&3).unwrap().protocol_version = 0;
-    };
-    assert_eq!(wanted(with_legacy_peer, NOW), None, "a member could not read it");
     let mut near = node_with_hlc_ahead(9_000);
     sample_peers(&mut near, NOW, NOW);
     assert_eq!(near.next_hlc_offset(NOW), None, "the clocks soon catch up");

@@ -99,10 +99,9 @@ fn handshake_of(peer: &ProtocolState) -> PeerHandshake {
         author: peer.author(),
         disk_id: peer.disk_id,
         app_version: None,
-        has_cluster_id: None,
+        has_cluster_id: false,
         op_counts: Vec::new(),
         version_vector: peer.version_vector().clone(),
-        protocol_version: 0,
     }
 }
 
@@ -666,8 +665,7 @@ fn rolled_back_disk_reports_lost_operations() {
         author: ReplicaId { node: 2, incarnation: 1 },
         disk_id: 2,
         app_version: Some(0),
-        protocol_version: 0,
-        has_cluster_id: Some(true),
+        has_cluster_id: true,
         op_counts,
         version_vector,
     };
@@ -697,8 +695,7 @@ fn retired_disk_cannot_retire_its_replacement() {
         author: ReplicaId { node: 2, incarnation: disk },
         disk_id: disk,
         app_version: Some(0),
-        protocol_version: 0,
-        has_cluster_id: Some(true),
+        has_cluster_id: true,
         op_counts: Vec::new(),
         version_vector: [].into(),
     };
