@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 use crate::{
     encoding::codec,
-    error::{Error, ErrorCode, is_disk_full},
+    error::{CodedError, Error, ErrorCode, is_disk_full},
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
@@ -125,7 +125,7 @@ impl<R: Runtime> SnapshotService<R> {
 
             let previous_attempt = history.last_attempt;
             if let Err(error) = self.compact_once(&mut history).await {
-                return self.ctx.halt(ErrorCode::Unknown.with_message(format!(
+                return self.ctx.halt(error.code().with_message(format!(
                     "snapshot failed: {}",
                     error.message_without_outcome()
                 )));
@@ -232,8 +232,10 @@ impl<R: Runtime> SnapshotService<R> {
         let Some(file) = self.store.snapshot() else { return Ok(FinalPrefix::default()) };
         // The snapshot format comes from strong mode. Eventual mode reuses its `membership` field;
         // see `snapshot_meta`.
-        codec::decode(&file.meta.membership)
-            .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))
+        codec::decode(&file.meta.membership).map_err(|error| {
+            let text = format!("failed to decode the local snapshot: {error}");
+            Error::stopped(ErrorCode::Damaged.with_message(text))
+        })
     }
 
     /// Writes a snapshot in the background. On failure, raises a warning and returns `false`.
@@ -361,7 +363,9 @@ impl<R: Runtime> SnapshotService<R> {
                 file.discard().map(|()| None)
             }
         });
-        if let Some(file) = published.await.and_then(|file| file).map_err(stopped_error)? {
+        if let Some(file) =
+            published.await.and_then(|file| file).map_err(|error| stopped_error(&error))?
+        {
             self.store.set_latest_snapshot(file, state.applier.active_app_version());
             self.clear_snapshot_warnings();
             snapshots.spawn_gc::<R>();
@@ -398,7 +402,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
             log.save_unknown_outcomes(&final_prefix.covered, covered_tentative, on_durable);
         });
-        saved.await.map_err(stopped_error)
+        saved.await.map_err(|error| stopped_error(&error))
     }
 
     /// Stops receiving snapshots and releases their files.
@@ -407,6 +411,6 @@ impl<R: Runtime> SnapshotService<R> {
     }
 }
 
-fn stopped_error(error: impl std::fmt::Display) -> Error {
-    Error::Stopped(error.to_string())
+fn stopped_error(error: &std::io::Error) -> Error {
+    Error::stopped(CodedError::from_io(error))
 }

@@ -162,7 +162,7 @@ impl<R: Runtime> ProtocolStore<R> {
     /// Stops the node before it releases the lock, so that no other task sees the untrusted state.
     fn halt(&self, reason: CodedError, protocol: MutexGuard<'_, ProtocolState>) -> Error {
         self.ctx.halt_and_unlock(reason.clone(), protocol);
-        Error::Stopped(reason.text)
+        Error::stopped(reason)
     }
 
     /// Like [`with_protocol`](Self::with_protocol), for a closure that only reads and cannot fail.
@@ -304,10 +304,14 @@ impl<R: Runtime> ProtocolStore<R> {
         match fsync_rx.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.ctx.halt(log_write_error(&error));
-                Err(Error::Stopped(error.to_string()))
+                let reason = log_write_error(&error);
+                self.ctx.halt(reason.clone());
+                Err(Error::stopped(reason))
             }
-            Err(_dropped) => Err(Error::Stopped("the log is closed".into())),
+            Err(_dropped) => {
+                self.ctx.ensure_running()?;
+                Err(Error::stopped(ErrorCode::ShutDown.with_message("the log is closed")))
+            }
         }
     }
 

@@ -204,7 +204,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
         let reason = divergence.record::<R>(&self.ctx.transport, &self.disk).await;
         self.ctx.halt(reason.clone());
-        Error::Stopped(reason.text)
+        Error::stopped(reason)
     }
 
     /// Returns whether a peer has our application version and state schema, or `None` if it does
