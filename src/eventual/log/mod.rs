@@ -102,7 +102,7 @@ pub(crate) enum OperationLogEntry {
         since_incarnation: u64,
     },
     /// The hashes of this node's responses to consecutive operations, starting at `first_sequence`.
-    /// Only older builds write this.
+    /// Only early builds wrote this.
     LegacyResponseHashes {
         first_sequence: u64,
         hashes: Vec<u64>,
@@ -130,7 +130,7 @@ pub(crate) enum OperationLogEntry {
     Excluded {
         replicated: VersionVector,
     },
-    /// A lower bound for future notice numbers. Only older builds write this.
+    /// A lower bound for future notice numbers. Only early builds wrote this.
     MinNoticeNumber(u64),
     /// A peer's operation with its response. Builds up to commit `0d115aa` do not replicate
     /// responses, and cannot decode this or any later variant.
@@ -151,8 +151,7 @@ pub(crate) struct FinalStateHash {
     pub(crate) op_count: u64,
     pub(crate) hash: u64,
     /// The fingerprint of the state's schema, with all bits inverted if the state contains sets.
-    /// Older builds hash sets differently, and the inversion makes them ignore the hash as that of
-    /// another schema.
+    /// The earliest builds hashed sets in iteration order, and did not invert it.
     pub(crate) schema_fingerprint: u64,
 }
 
