@@ -368,10 +368,9 @@ impl TentativeLog {
 
         // The applier orders operations by their positions, so those must be distinct and must not
         // depend on the operation count.
-        if order
-            .windows(2)
-            .any(|pair| pair[0].0 == pair[1].0 || pair[1].0 >= COUNT_BASED_POSITION_START)
-        {
+        if order.array_windows().any(|[(first, ..), (second, ..)]| {
+            first == second || *second >= COUNT_BASED_POSITION_START
+        }) {
             return false;
         }
         let order: Vec<_> = order.into_iter().map(|(_, proposal, late)| (proposal, late)).collect();

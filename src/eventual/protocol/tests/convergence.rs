@@ -314,7 +314,7 @@ impl ModelCluster {
         let expected = serialize(&replayed);
         let vectors: Vec<&VersionVector> =
             self.nodes.values().map(|node| node.protocol.version_vector()).collect();
-        assert!(vectors.windows(2).all(|pair| pair[0] == pair[1]), "{vectors:?}");
+        assert!(vectors.array_windows().all(|[one, other]| one == other), "{vectors:?}");
         for (id, node) in &mut self.nodes {
             assert_eq!(node.protocol.tentative().len(), 0, "node {id}: not all is final");
             assert_eq!(
