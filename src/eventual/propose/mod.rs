@@ -98,7 +98,10 @@ impl<R: Runtime> Proposer<R> {
                 AcceptResult::Blocked(blocker) => blocker,
             };
             if R::timeout_at(wait_deadline, unblocked).await.is_err() {
-                return Err(self.ctx.with_peer_error(blocker));
+                // The reason may have changed meanwhile, because that alone wakes nobody.
+                let wall_ms = self.ctx.wall_clock.now_ms();
+                let current = self.store.inspect(|protocol| protocol.write_blocker(wall_ms))?;
+                return Err(self.ctx.with_peer_error(current.unwrap_or(blocker)));
             }
         };
 
