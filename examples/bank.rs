@@ -103,7 +103,6 @@ mod tests {
     use sixbells_jepsen::{
         rand::RngExt,
         sim::{Op, Test},
-        types,
     };
 
     use super::*;
@@ -135,9 +134,9 @@ mod tests {
         .simulate(0..4);
     }
 
-    /// Checks that the current schema is compatible with the saved schema of release 0.
+    /// Fails if a rule has changed without a guard, or if the types cannot read earlier data.
     #[test]
-    fn release_0_can_be_upgraded() {
-        types::check::<Bank>("../examples/types/bank-0.json");
+    fn upgrades_safely() {
+        Test::<Bank>::random().check_rules("../examples/rules");
     }
 }
