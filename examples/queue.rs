@@ -299,7 +299,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let (node, _) = restore_in(&dir).await?;
         let work = json!({ "work": "work" });
-        let lease = json!({ "lease": Duration::from_secs(300) });
+        let lease = json!({ "lease": Duration::from_mins(5) });
 
         for (put, take) in [("/api/put", "/api/take?turn=30s"), ("/put/work", "/take/300")] {
             let id = post_to(&node, put, &work).await?;

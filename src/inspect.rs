@@ -21,9 +21,6 @@ use crate::{
 
 pub use crate::command::entry_content::Content;
 
-#[doc(hidden)]
-pub use crate::deprecated::inspect::*;
-
 /// Decodes a Raft log record.
 ///
 /// # Errors

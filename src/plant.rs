@@ -14,7 +14,3 @@ pub use crate::runtime::{
         injected_bugs::{bug_injected, inject_bug},
     },
 };
-
-#[cfg(any(test, feature = "plant"))]
-#[doc(hidden)]
-pub use crate::deprecated::plant::*;

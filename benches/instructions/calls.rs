@@ -16,7 +16,7 @@ use sixbells::{
     Client, ClientConfig, Error, StartError,
     runtime::TokioRuntime,
     transport::{
-        BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport,
+        BoxFuture, Kind, Lane, Message, Peer, RpcError, Service, Transport,
         tcp::{NodeOptions, TcpTransport},
     },
 };
@@ -40,16 +40,17 @@ struct StubLeader(AtomicBool);
 impl Transport for StubLeader {
     fn call<'a>(
         &'a self,
+        _cluster: u64,
         _to: &'a Peer,
         _lane: Lane,
         request: Message,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
         if request.kind == Kind::Status {
-            // A status in wire format 3, from a cluster that uses MessagePack.
-            let mut status = [0; 106];
+            // A status in protocol version 19, from a cluster that uses MessagePack.
+            let mut status = [0; 126];
             status[97] = 1;
-            let (body, request) = (Bytes::copy_from_slice(&status), request.request | 3 << 16);
+            let (body, request) = (Bytes::copy_from_slice(&status), request.request | 19 << 16);
             return Box::pin(std::future::ready(Ok(Message { kind: Kind::Reply, request, body })));
         }
         let body: &'static [u8] = match self.0.swap(true, Ordering::Relaxed) {
@@ -90,7 +91,7 @@ pub(crate) fn client() -> anyhow::Result<()> {
 struct Echo;
 
 impl Service for Echo {
-    fn shares(&self, _kind: Kind) -> bool {
+    fn is_batchable(&self, _kind: Kind) -> bool {
         true
     }
 
@@ -118,7 +119,7 @@ pub(crate) fn frames() -> anyhow::Result<()> {
     let client = TcpTransport::client("sixbells".into());
     let request =
         Message { kind: Kind::Propose, request: 7, body: Bytes::from_static(&[7; VALUE_BYTES]) };
-    let call = || client.call(&peer, Lane::Client, request.clone(), Duration::from_secs(60));
+    let call = || client.call(0, &peer, Lane::Client, request.clone(), Duration::from_mins(1));
     runtime.block_on(call())?;
     let mut result = Ok(());
     measured(&mut || {
@@ -129,5 +130,5 @@ pub(crate) fn frames() -> anyhow::Result<()> {
             Ok(())
         });
     });
-    Ok(result.map_err(|error: sixbells::transport::CallError| error)?)
+    Ok(result.map_err(|error: RpcError| error)?)
 }

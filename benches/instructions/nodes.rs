@@ -92,7 +92,7 @@ impl Cluster {
     fn leader_handle(&self) -> anyhow::Result<ValuesHandle> {
         self.runtime.block_on(async {
             write(&self.nodes[0].handle().into(), 0).await?;
-            let deadline = <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_secs(60);
+            let deadline = <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_mins(1);
             loop {
                 let is_leader = |node: &&Node<Values>| node.status().role == Role::Leader;
                 if let Some(leader) = self.nodes.iter().find(is_leader) {

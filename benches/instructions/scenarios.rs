@@ -91,7 +91,7 @@ fn check_history<M: HistoryModel>(model: &mut M, shape: &Shape) -> anyhow::Resul
     let (_, operations) = pair(&events).map_err(|error| anyhow::anyhow!(error.reason))?;
     let (calls, _) =
         model.calls(&operations).map_err(|error| anyhow::anyhow!(error.to_string()))?;
-    let mut budget = Budget::new(Duration::from_secs(600), 1 << 30).explaining_for(Duration::ZERO);
+    let mut budget = Budget::new(Duration::from_mins(10), 1 << 30).explaining_for(Duration::ZERO);
     let mut verdict = None;
     measured(&mut || verdict = Some(check(black_box(&calls), model, &mut budget)));
     let is_linearizable = matches!(verdict, Some(Verdict::Linearizable { .. }));

@@ -31,10 +31,10 @@ const LOG_BYTES: u64 = 1 << 30;
 const P99_RATIO_MAX: f64 = 2.0;
 
 /// The timeout for the leader to purge entries that an unreachable follower still needs.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(60);
+const PURGE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The timeout for catching up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(20);
 
 pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let count = arguments.scaled(WRITES).max(1);

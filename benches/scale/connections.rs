@@ -32,7 +32,7 @@ const OPEN_CONCURRENCY: usize = 64;
 const RESERVED_FILES: u64 = 200;
 
 /// The client's idle timeout. The scenario must finish before the first connections expire.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let wanted = arguments.connections.unwrap_or_else(|| arguments.scaled(CONNECTIONS)).max(1);

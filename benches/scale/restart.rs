@@ -31,7 +31,7 @@ const LARGE_KEYS: u64 = 4_000_000;
 const LARGE_VALUE_BYTES: usize = 256;
 
 /// The timeout for restarting and catching up.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const RESTART_TIMEOUT: Duration = Duration::from_mins(20);
 
 pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     from_log(arguments).await?;

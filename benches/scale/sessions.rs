@@ -41,7 +41,7 @@ const TASKS: u64 = 8;
 const OPEN_CONCURRENCY: usize = 32;
 
 /// The time limit for opening sessions.
-const OPEN_TIME_LIMIT: Duration = Duration::from_secs(10 * 60);
+const OPEN_TIME_LIMIT: Duration = Duration::from_mins(10);
 
 /// Headroom in the session table, for the nodes' own sessions and the setup clients.
 const SESSION_HEADROOM: u64 = 1_000;

@@ -156,7 +156,7 @@ impl<S: StateMachine<Command = Order, Response = (), Query = u64, Answer = (u64,
     fn builder(&self, id: usize) -> Builder<S> {
         let builder = Node::builder(id as u64).data_dir(self.dir.join(id.to_string()));
         // Cloning a large `BTreeMap` blocks writes for longer than the default timeout.
-        let config = Config { request_timeout: Duration::from_secs(60), ..Config::default() };
+        let config = Config { request_timeout: Duration::from_mins(1), ..Config::default() };
         builder.config(config).listen(self.addrs[id - 1].clone())
     }
 

@@ -72,7 +72,7 @@ pub(crate) async fn run(cli: &Cli, verb: &Verb) -> anyhow::Result<u8> {
     let client = JsonClient::connect(&cli.cluster.connect()?).await?;
     match verb {
         Verb::List => {
-            let listing = client.list()?;
+            let listing = client.list();
             cli.print(&listing, || listing.to_string())?;
             Ok(0)
         }

@@ -189,7 +189,7 @@ fn check_history(recorder: &Recorder) -> anyhow::Result<()> {
     let (clock, operations) = pairing::pair(&recorder.events())
         .map_err(|e| anyhow::anyhow!("the history cannot be read: {e:?}"))?;
 
-    let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+    let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
     let mut model = Keyed::kv();
     let verdict = linearizable::check_operations(&mut model, &operations, clock, &[], &mut budget)?;
     let verdict = Verdict::from(verdict);

@@ -46,7 +46,7 @@ pub(crate) fn make_secret(dir: &Path) -> anyhow::Result<()> {
 const QUORUM_CONTACT_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// How long [`Cluster::wait_until`] waits.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// The cluster's data directory: either `--dir`, or a temporary directory deleted on exit.
 pub(crate) enum DataDir {

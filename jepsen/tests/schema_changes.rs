@@ -86,7 +86,7 @@ async fn start<S: StateMachine>(dir: &Path) -> Result<Node<S>, String> {
     let config = Config {
         heartbeat,
         election_timeout: 3 * heartbeat..6 * heartbeat,
-        request_timeout: Duration::from_secs(60),
+        request_timeout: Duration::from_mins(1),
         // `Log` stores how its command type prints, so the replay check would refuse any change.
         state_hash_entries: 0,
         ..Config::default()

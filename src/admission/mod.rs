@@ -293,7 +293,7 @@ pub(crate) fn check_size(payload_kind: &str, size: usize, limit: usize) -> Resul
     }
     let mut reason = format!("{payload_kind} of {size} bytes exceeds the limit of {limit} bytes");
     if payload_kind == "key" {
-        return Err(Error::TooLarge(reason));
+        return Err(Error::TooLarge(reason.into()));
     }
 
     reason += ", which `command_bytes_max` sets";
@@ -301,7 +301,7 @@ pub(crate) fn check_size(payload_kind: &str, size: usize, limit: usize) -> Resul
     if size / 2 <= limit {
         reason += ". A `&[u8]` or `Vec<u8>` can take twice its size, so use `bytes::Bytes` instead";
     }
-    Err(Error::TooLarge(reason))
+    Err(Error::TooLarge(reason.into()))
 }
 
 /// Builds the error for a payload that is not in the cluster's `encoding`.

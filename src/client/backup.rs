@@ -35,8 +35,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Timeouts for the first chunk, which includes taking a snapshot, and for each later chunk.
-const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_mins(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl<R: Runtime> ClientCore<R> {
     /// Downloads a backup to `path` from the first node that can provide all of it.

@@ -353,11 +353,13 @@ impl ClusterTracker {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
 
-    const NOW: Duration = Duration::from_secs(60);
+    const NOW: Duration = Duration::from_mins(1);
 
     fn reported(addr: &str, cluster: u64, has_leader: bool) -> ReportedCluster {
         ReportedCluster {
@@ -383,7 +385,7 @@ mod tests {
         let both = [reported("a", 7, true), reported("b", 0, true), reported("c", 8, true)];
         let error = tracking(0, NOW).choose_cluster(&both, NOW).unwrap_err();
         let message = error.to_string();
-        assert!(matches!(error, Error::Refused(_)), "{message}");
+        assert_matches!(error, Error::Refused(_), "{message}");
         assert!(message.contains("a is in cluster 0000000000000007, c is in cluster"), "{message}");
     }
 
@@ -391,7 +393,7 @@ mod tests {
     fn two_leaderless_clusters_are_unavailable() {
         let neither = [reported("a", 7, false), reported("b", 8, false)];
         let error = tracking(0, NOW).choose_cluster(&neither, NOW).unwrap_err();
-        assert!(matches!(error, Error::Unavailable(_)), "{error}");
+        assert_matches!(error, Error::Unavailable(_));
     }
 
     #[test]
@@ -488,7 +490,7 @@ mod tests {
         let (now, long_ago) = (Duration::ZERO, LEADERLESS_TIMEOUT);
         for (case, before, leaderless_for, nodes, after) in [
             ("the only one", 0, NOW, vec![reported("a", 7, false)], 7),
-            ("a node with an older build", 0, NOW, vec![reported("a", 0, true)], 0),
+            ("a node without a cluster ID", 0, NOW, vec![reported("a", 0, true)], 0),
             (
                 "only one has a leader",
                 0,

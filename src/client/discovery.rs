@@ -267,7 +267,7 @@ impl<R: Runtime> ClientCore<R> {
             "; {addr} belongs to a cluster that this client has left. If that is the right \
              cluster, restart the client"
         );
-        Error::from_coded(Error::Unavailable, reason)
+        Error::Unavailable(reason)
     }
 
     fn is_at_reused_ip(&self, (reported, status): &(ReportedCluster, Status)) -> bool {

@@ -174,7 +174,7 @@ impl<R: Runtime> ClientCore<R> {
                 Ok(Err(_closed)) if R::Instant::now() < deadline => R::yield_now().await,
                 Ok(Err(_)) | Err(_) => {
                     let reason = format!("cluster discovery {TIMEOUT_PREFIX}deadline");
-                    let error = last_error.unwrap_or(Error::Unavailable(reason));
+                    let error = last_error.unwrap_or(Error::unavailable(reason));
                     return Err(error.or_code(ErrorCode::Deadline));
                 }
             }

@@ -131,8 +131,7 @@ impl<R: Runtime> ClientCore<R> {
             PendingAttempt { to, kind: message.kind, id: message.request, policy, sent_at };
         let poll = (policy == TimeoutPolicy::LongPoll).then(|| message.body.clone());
         let guard = CancelGuard { core: self, attempt: &attempt, poll: poll.as_ref() };
-        let mut call =
-            self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
+        let mut call = self.transport.call(cluster_id, to, Lane::Client, message, timeout);
 
         let reply = match R::timeout_at(now + self.probe_delay(), &mut call).await {
             Ok(reply) => reply.map_err(AttemptFailure::Transport),
@@ -371,22 +370,16 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<Message, Verdict> {
         let to = any_node_at(addr);
         let send = |timeout| {
-            self.transport.call_explained(
-                ANY_CLUSTER_ID,
-                &to,
-                Lane::Client,
-                request.clone(),
-                timeout,
-            )
+            self.transport.call(ANY_CLUSTER_ID, &to, Lane::Client, request.clone(), timeout)
         };
-        let mut reads = self.transport.reads_from(&to);
+        let mut reads = self.transport.recv_progress(&to);
         if let Ok(reply) = send(timeout).await {
             return Ok(reply);
         }
 
         let mut retry = None;
         for _ in 0..QUEUED_TIMEOUTS_MAX {
-            let reads_before = mem::replace(&mut reads, self.transport.reads_from(&to));
+            let reads_before = mem::replace(&mut reads, self.transport.recv_progress(&to));
             if reads <= reads_before {
                 return Err(Verdict::Silent);
             }

@@ -212,6 +212,7 @@ impl<S: StateMachine> Client<S> {
     ///
     /// # Errors
     /// See [`connect`](Self::connect).
+    #[doc(hidden)]
     pub fn with_transport<R: Runtime>(
         transport: Arc<dyn Transport>,
         addrs: impl IntoIterator<Item = impl Into<String>>,

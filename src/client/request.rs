@@ -189,14 +189,12 @@ impl From<AttemptFailure> for Error {
             AttemptFailure::Response(error) => error,
             AttemptFailure::Transport(lost) if lost.was_sent() => lost.error.into(),
             // `Full` means that the node is at its connection limit.
-            AttemptFailure::Transport(full) if full.code() == ErrorCode::Full => {
+            AttemptFailure::Transport(full) if full.code == ErrorCode::Full => {
                 overloaded("connections", full.reason().text)
             }
             // `into()` would map an unsent request to `NotLeader`, which suits a node that only
             // tries the leader. A client tries every node, so it reports the actual cause.
-            AttemptFailure::Transport(not_sent) => {
-                Error::from_coded(Error::Unavailable, not_sent.to_coded_error())
-            }
+            AttemptFailure::Transport(not_sent) => Error::Unavailable(not_sent.to_coded_error()),
         }
     }
 }

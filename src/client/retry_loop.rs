@@ -34,7 +34,7 @@ use super::{
 use crate::{
     command::client_session::ResendPermit,
     config::mode::Mode,
-    error::{Error, ErrorCode, expired, overloaded},
+    error::{CodedError, Error, ErrorCode, expired, overloaded},
     runtime::{
         Instant, Runtime,
         test_hooks::buggify::{self, BuggifyPoint},
@@ -54,7 +54,7 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 pub(super) struct AttemptErrors {
     /// The error message of the first attempt that may have taken effect. It is replaced if a later
     /// attempt learns that the command was applied but its response cannot be delivered.
-    unknown_outcome: Option<String>,
+    unknown_outcome: Option<CodedError>,
     /// The latest error, ignoring those that were less specific than their predecessor.
     last_error: Option<Error>,
 }
@@ -72,7 +72,7 @@ pub(super) fn is_less_specific(error: &Error, previous: &Error) -> bool {
 /// Whether the node answered, but can neither serve the request nor name a node that can.
 fn is_useless_node(failure: &AttemptFailure) -> bool {
     match failure {
-        AttemptFailure::Transport(error) => error.code() == ErrorCode::OtherCluster,
+        AttemptFailure::Transport(error) => error.code == ErrorCode::OtherCluster,
         AttemptFailure::Response(error) => matches!(
             error,
             Error::NotLeader { leader: None }
@@ -97,7 +97,7 @@ impl AttemptErrors {
         {
             self.unknown_outcome = Some(match &error {
                 Error::Unknown(reason) => reason.clone(),
-                other => other.to_string(),
+                other => other.to_string().into(),
             });
         }
         if !self.last_error.as_ref().is_some_and(|previous| is_less_specific(&error, previous)) {
@@ -512,14 +512,14 @@ mod tests {
                 ErrorCode::Unknown.with_message(reason),
             )),
             1 => AttemptFailure::Response(Error::NotLeader { leader: None }),
-            2 => AttemptFailure::Response(Error::Overloaded(reason)),
-            3 => AttemptFailure::Response(Error::TooLarge(reason)),
-            4 => AttemptFailure::Response(Error::Refused(reason)),
-            5 => AttemptFailure::Response(Error::Unavailable(reason)),
-            6 => AttemptFailure::Response(Error::NotYet(reason)),
+            2 => AttemptFailure::Response(Error::Overloaded(reason.into())),
+            3 => AttemptFailure::Response(Error::TooLarge(reason.into())),
+            4 => AttemptFailure::Response(Error::Refused(reason.into())),
+            5 => AttemptFailure::Response(Error::unavailable(reason)),
+            6 => AttemptFailure::Response(Error::NotYet(reason.into())),
             7 => AttemptFailure::Transport(RpcError::lost(&to, reason)),
-            8 => AttemptFailure::Response(Error::Unknown(reason)),
-            9 => AttemptFailure::Response(Error::Stopped(reason)),
+            8 => AttemptFailure::Response(Error::unknown(reason)),
+            9 => AttemptFailure::Response(Error::stopped(reason)),
             _ => AttemptFailure::Response(Error::SessionExpired),
         }
     }

@@ -50,9 +50,6 @@ use crate::{
 /// or two after a failover.
 const REDIRECTS_MAX: u32 = 4;
 
-/// How long the client avoids forwarding after a node has rejected it.
-const FORWARDING_DISABLED_PERIOD: Duration = Duration::from_secs(30);
-
 /// Selects endpoints, based on what all of a client's requests have learned about the cluster.
 #[derive(Debug)]
 pub(super) struct EndpointSelector {
@@ -78,8 +75,6 @@ pub(super) struct EndpointSelector {
     forward_until: Duration,
     /// The address of an unreachable leader that has yet to be probed.
     bypassed_leader: Option<String>,
-    /// Set when a node rejects a request to forward a command, as older builds do.
-    forwarding_disabled_until: Duration,
 }
 
 /// The routing state of one request.
@@ -169,7 +164,6 @@ impl EndpointSelector {
             detector: FailureDetector::default(),
             forward_until: Duration::ZERO,
             bypassed_leader: None,
-            forwarding_disabled_until: Duration::ZERO,
         }
     }
 
@@ -464,18 +458,6 @@ impl EndpointSelector {
 
         self.on_response(addr, now);
         match error {
-            // An older build cannot forward commands. It takes the request for an admin operation,
-            // and rejects it as unknown or forbidden.
-            Error::Refused(_)
-                if route.delivery == Delivery::Forwarded
-                    && matches!(error.code(), ErrorCode::OlderBuild | ErrorCode::Forbidden) =>
-            {
-                self.forward_until = Duration::ZERO;
-                self.forwarding_disabled_until = now + FORWARDING_DISABLED_PERIOD;
-                // Not a real redirect: retry at once, without forwarding or retry budget.
-                route.tried.remove(addr);
-                RetryAction::Redirect
-            }
             Error::TooLarge(_) | Error::Refused(_) => RetryAction::Stop,
             Error::NotYet(_) if !error.is_retryable() => RetryAction::Stop,
             error if error.is_applied_without_response() => RetryAction::Stop,
@@ -572,20 +554,20 @@ impl EndpointSelector {
         if was_leader {
             self.tracker.request_refresh();
         }
-        if matches!(error.code(), ErrorCode::Unknown | ErrorCode::Deadline) {
+        if matches!(error.code, ErrorCode::Unknown | ErrorCode::Deadline) {
             // The connection attempt timed out or failed for no known reason, so the host may
             // be down. Stop treating it as a load balancer, or each retry would time out too.
             route.suspected_balancer.take_if(|balancer| balancer == addr);
         }
 
-        route.saw_other_cluster |= error.code() == ErrorCode::OtherCluster;
+        route.saw_other_cluster |= error.code == ErrorCode::OtherCluster;
         let needs_leader = matches!(route.target, RouteTarget::Leader | RouteTarget::LeaderOf(_));
-        if was_leader && needs_leader && error.code() == ErrorCode::Full {
+        if was_leader && needs_leader && error.code == ErrorCode::Full {
             // The leader is at its connection limit, and the others would only redirect to it.
             return RetryAction::Stop;
         }
 
-        if error.code().is_permanent() {
+        if error.code.is_permanent() {
             route.permanent_failures.insert(addr.to_owned());
             // Give up only in the second round, because a load balancer may pick a correctly
             // configured node next time.
@@ -672,7 +654,6 @@ impl EndpointSelector {
         // Injected bug: never fall back to forwarding.
         if self.is_leader_unreachable(leader_id, advertised_addr)
             && !may_have_moved
-            && now >= self.forwarding_disabled_until
             && !bug_injected(Bug::NotPassedOn)
         {
             return self.start_forwarding(route, from, addr, now);
@@ -879,29 +860,6 @@ mod tests {
         );
     }
 
-    /// If the client kept forwarding through an older build, writes would fail for the whole
-    /// forwarding period, even with a reachable new leader.
-    #[test]
-    fn older_build_disables_forwarding() {
-        for code in [ErrorCode::OlderBuild, ErrorCode::Forbidden] {
-            let (mut selector, mut route) = behind_a_balancer();
-            route.delivery = Delivery::Forwarded;
-            let refused = AttemptFailure::Response(Error::refused(code, ""));
-            assert_eq!(
-                selector.on_failure(&mut route, "a", &refused, ms(1)),
-                RetryAction::Redirect
-            );
-            route.delivery = Delivery::Direct;
-            selector.on_failure(&mut route, "a", &redirect(2, "b"), ms(2));
-            assert!(!selector.is_forwarding(ms(2)));
-            assert_eq!(
-                selector.on_failure(&mut route, "a", &refused, ms(3)),
-                RetryAction::Stop,
-                "a rejection of a direct request is not retried"
-            );
-        }
-    }
-
     /// Two nodes may redirect to each other after a partition. That must not cause a busy loop.
     #[test]
     fn redirects_are_bounded() {
@@ -930,8 +888,9 @@ mod tests {
     #[test]
     fn eventual_mode_fails_over_without_backoff() {
         let (mut selector, mut route) = (three_nodes(), RouteState::new(RouteTarget::AnyNode));
-        let transient =
-            |reason: fn(String) -> Error| AttemptFailure::Response(reason(String::new()));
+        let transient = |reason: fn(crate::error::CodedError) -> Error| {
+            AttemptFailure::Response(reason("".into()))
+        };
         assert_eq!(selector.pick(&mut route, ms(0)), "a");
         assert_eq!(
             selector.on_failure(&mut route, "a", &transient(Error::Overloaded), ms(0)),

@@ -204,7 +204,7 @@ impl ClientSession {
         let opened = Box::pin(R::timeout_at(deadline, self.open_and_reserve(spawn, open())));
         match opened.await {
             Ok(Err(Error::Unknown(reason))) => {
-                Err(Error::Unavailable(format!("could not open a session: {reason}")))
+                Err(Error::Unavailable(reason.with_prefix("could not open a session: ")))
             }
             Ok(guard) => guard,
             Err(_elapsed) => Err(Error::Unavailable("timed out opening a session".into())
@@ -241,7 +241,7 @@ impl ClientSession {
             let id = match open.await? {
                 Outcome::Opened(id) => id,
                 other => {
-                    return Err(Error::Unknown(format!(
+                    return Err(Error::unknown(format!(
                         "internal error: opening a session returned the wrong kind of outcome \
                          ({other:?})"
                     )));
@@ -302,7 +302,7 @@ fn batch_results(
         outcomes => outcomes?,
     };
     if count != 1 + others.len() {
-        return Err(Error::Unknown(format!(
+        return Err(Error::unknown(format!(
             "submitted {count} commands but received {} outcomes",
             1 + others.len()
         )));
@@ -433,7 +433,7 @@ mod tests {
 
     /// A deadline that the tests do not reach.
     fn far_deadline() -> <TokioRuntime as AsyncRuntime>::Instant {
-        <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_secs(60)
+        <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_mins(1)
     }
 
     /// Opens sessions 1, 2 and so on, each after a second.

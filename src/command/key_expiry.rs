@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn keys_expire_shortly_after_retention_period() {
         let (mut expiry, minute, mut peak_samples) =
-            (ExpiryIndex::default(), Duration::from_secs(60), 0);
+            (ExpiryIndex::default(), Duration::from_mins(1), 0);
         // One key every 100 ms.
         for position in 0..3_000 {
             let now = Time::from_millis(position * 100);
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn retention_round_trips_through_word() {
-        let retention = KeyRetention { period: Duration::from_secs(60), bytes_max: 256 << 20 };
+        let retention = KeyRetention { period: Duration::from_mins(1), bytes_max: 256 << 20 };
         assert_eq!(KeyRetention::from_word(retention.to_word()), Some(retention));
         assert_eq!(KeyRetention::from_word(0), None);
         assert_ne!(KeyRetention { period: Duration::ZERO, bytes_max: 0 }.to_word(), 0);

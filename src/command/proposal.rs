@@ -427,7 +427,7 @@ mod tests {
             assert_eq!(read.key_retention(), None);
         }
         let retention =
-            KeyRetention { period: std::time::Duration::from_secs(60), bytes_max: 1 << 20 };
+            KeyRetention { period: std::time::Duration::from_mins(1), bytes_max: 1 << 20 };
         let once =
             Proposal::new(77, ProposalKind::Keyed { key: b"order-17", keys_max: 5 }, b"command");
         let retained = once.clone().with_key_retention(retention);

@@ -249,14 +249,14 @@ impl Default for Config {
             election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
             request_timeout: Duration::from_secs(5),
             append_timeout: Duration::from_secs(2),
-            snapshot_timeout: Duration::from_secs(600),
+            snapshot_timeout: Duration::from_mins(10),
             in_flight_max: 4_096,
             in_flight_bytes_max: 64 << 20,
             command_bytes_max: 1 << 20,
             connections_max: 10_000,
             sessions_max: 65_536,
             keys_max: 100_000,
-            keys_time: Duration::from_secs(60),
+            keys_time: Duration::from_mins(1),
             keys_bytes_max: 256 << 20,
             snapshot_entries: 50_000,
             snapshot_bytes: 64 << 20,
@@ -276,7 +276,7 @@ impl Default for Config {
 const DURATION_MIN: Duration = Duration::from_millis(1);
 
 /// The longest duration for any setting, so that deadlines do not overflow.
-pub(crate) const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DURATION_MAX: Duration = Duration::from_hours(24);
 
 /// The upper bound for commands and snapshot chunks, which also bounds the frame size.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 16 << 20;

@@ -11,7 +11,7 @@ use crate::types::ids::NodeId;
 /// The difference between the successive node IDs of one position.
 pub(crate) const ID_STEP: u64 = 100;
 
-pub(crate) const DEFAULT_HEAL_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DEFAULT_HEAL_INTERVAL: Duration = Duration::from_hours(24);
 
 /// The remedy for a replica with unusable data. It is safe only while the other replicas are a
 /// healthy majority.

@@ -22,7 +22,6 @@ use serde::{
 };
 
 use super::bounded_de::{self, STACK_BYTES};
-use crate::error::legacy_messages::NOT_DECODABLE;
 
 /// The format version of everything that this build writes. Other versions are rejected.
 pub(crate) const FORMAT_VERSION: u8 = 1;
@@ -39,7 +38,7 @@ pub(crate) enum CodecError {
     )]
     Format { found: u8 },
     /// The data is not a valid encoding of the expected type.
-    #[error("{NOT_DECODABLE} {expected}: {reason}")]
+    #[error("failed to decode {expected}: {reason}")]
     Malformed { expected: &'static str, reason: String },
     /// An application value, such as a query result, cannot be encoded.
     #[error("{0}")]

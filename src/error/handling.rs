@@ -1,7 +1,6 @@
 //! What an application needs to handle an [`Error`] without parsing its message.
 
-use super::{Error, Refusal};
-use crate::error::{ErrorCode, code::suffix};
+use super::{Error, ErrorCode, Note, Refusal};
 
 impl Error {
     /// Returns `true` if the same request may succeed later, through the same handle or client.
@@ -42,10 +41,9 @@ impl Error {
 
     /// Marks the error of a write with an idempotency key, which may itself be a retry.
     pub(crate) fn of_keyed_write(mut self) -> Self {
-        if let Error::Overloaded(coded) | Error::Unavailable(coded) = &mut self {
-            let note = " (an earlier attempt with this idempotency key may still take effect, so keep \
+        if let Error::Overloaded(reason) | Error::Unavailable(reason) = &mut self {
+            reason.text += " (an earlier attempt with this idempotency key may still take effect, so keep \
                         the key)";
-            suffix::insert_note(coded, note);
         }
         self
     }
@@ -57,8 +55,8 @@ impl Error {
     /// [`write_many`](crate::Handle::write_many) did not send has the ID of the request that failed
     /// before it.
     pub fn request_id(&self) -> Option<&str> {
-        match self {
-            Error::Unknown(coded) | Error::Unavailable(coded) => suffix::request_id(coded),
+        match self.reason()?.note()? {
+            Note::RequestId(id) => Some(id),
             _ => None,
         }
     }
@@ -67,10 +65,10 @@ impl Error {
     /// the node could not resume from the number that it was given. The feed then starts at the
     /// oldest available notice, so notices may be missing or repeated.
     pub fn resume_from(&self) -> Option<u64> {
-        if self.refusal() != Some(Refusal::Gone) {
-            return None;
+        match self.reason()?.note()? {
+            Note::ResumeFrom(number) => Some(*number),
+            _ => None,
         }
-        suffix::resume_position(self.raw_message()?)
     }
 
     /// Returns the status with which an HTTP service should report this error.
@@ -96,7 +94,7 @@ impl Error {
             None => match self {
                 Error::TooLarge(_) => 413,
                 Error::Unknown(_) if !self.is_retryable() => 500,
-                Error::Stopped(coded) if suffix::has_read_marker(coded) => 503,
+                Error::Stopped(reason) if reason.note() == Some(&Note::Read) => 503,
                 _ if self.is_definite() => 503,
                 _ => 504,
             },

@@ -4,23 +4,22 @@
 //! retries depend on that alone, as does the Jepsen test kit when it records an operation as failed
 //! (`fail`) or indeterminate (`info`).
 //!
-//! A variant's string may end with an [`ErrorCode`] in brackets, which [`Error::refusal`]
-//! classifies and `Display` omits. Application-level failures are ordinary responses, not errors.
+//! Most variants hold a [`CodedError`], whose [`ErrorCode`] [`Error::refusal`] classifies.
+//! Application-level failures are ordinary responses, not errors.
 
-pub(crate) mod code;
+mod code;
+mod coded;
 mod handling;
-pub(crate) mod legacy_display;
-pub(crate) mod legacy_messages;
 pub(crate) mod panic;
 pub(crate) mod stop_reason;
 
-pub use self::code::{CodedError, ErrorCode};
+pub(crate) use self::coded::Note;
+pub use self::{code::ErrorCode, coded::CodedError};
 
 use std::{fmt, io, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use self::code::suffix;
 use crate::{telemetry::metric, types::text::printable};
 
 /// An error returned by a request.
@@ -50,34 +49,34 @@ pub enum Error {
     /// also be too many tentative operations.
     ///
     /// **Definitely not executed.** Back off, then retry on any node.
-    #[error("overloaded: {}. The request was not executed", suffix::text(.0))]
-    Overloaded(String),
+    #[error("overloaded: {}. The request was not executed", .0.escaped())]
+    Overloaded(CodedError),
 
     /// The encoded command, key or query exceeds a limit in `Config`, or a query result exceeds the
     /// 32 MiB message limit.
     ///
     /// **Definitely not executed.** Retrying will not help. Send a smaller request, or query less
     /// data.
-    #[error("too large: {}. The request was not executed", suffix::text(.0))]
-    TooLarge(String),
+    #[error("too large: {}. The request was not executed", .0.escaped())]
+    TooLarge(CodedError),
 
     /// The request was rejected.
     ///
     /// **Definitely not executed.** [`Error::refusal`] classifies the reason and tells you whether
     /// a later retry can succeed.
-    #[error("refused: {}. The request was not executed", suffix::text(.0))]
-    Refused(String),
+    #[error("refused: {}. The request was not executed", .0.escaped())]
+    Refused(CodedError),
 
     /// In eventual mode, this node has not yet received everything that the causal session has
     /// seen, or a read would expose writes that the node has not yet fsynced.
     ///
     /// **Definitely not executed.** Retry later, or on the node that the session last used.
     /// If [`Error::refusal`] is [`Refusal::Gone`], no node will catch up, so start a new session.
-    #[error("{}: {}. The request was not executed", match suffix::split(.0).1 {
-        Some(ErrorCode::NoLongerKept) => "the session cannot continue",
+    #[error("{}: {}. The request was not executed", match .0.code {
+        ErrorCode::NoLongerKept => "the session cannot continue",
         _ => "the node is behind",
-    }, suffix::text(.0))]
-    NotYet(String),
+    }, .0.escaped())]
+    NotYet(CodedError),
 
     /// The outcome is unknown: the request timed out, or the connection or leadership was lost,
     /// after the command may have been proposed.
@@ -86,8 +85,8 @@ pub enum Error {
     /// could apply it twice, unless you use the same idempotency key. The automatic retries of
     /// [`Client`](crate::Client) are safe, because they reuse the session and sequence number.
     #[doc(alias = "timeout", alias = "indeterminate")]
-    #[error("outcome unknown: {}", suffix::text(.0))]
-    Unknown(String),
+    #[error("outcome unknown: {}", .0.escaped())]
+    Unknown(CodedError),
 
     /// The session was evicted to stay within `Config::sessions_max`.
     ///
@@ -101,16 +100,16 @@ pub enum Error {
     ///
     /// The command **may have been executed**, unless it was still [waiting for its
     /// turn](crate::call::Write::wait). The error then [is definite](Self::is_definite).
-    #[error("the node has stopped: {}", suffix::text(.0))]
-    Stopped(String),
+    #[error("the node has stopped: {}", .0.escaped())]
+    Stopped(CodedError),
 
     /// No node could accept the request in time. For example, no node was reachable, a session
     /// could not be opened, or the node has not yet contacted its peers.
     ///
     /// **Definitely not executed.** Back off and retry. If the error persists, check the network
     /// and the cluster's health.
-    #[error("unavailable: {}. The request was not executed", suffix::text(.0))]
-    Unavailable(String),
+    #[error("unavailable: {}. The request was not executed", .0.escaped())]
+    Unavailable(CodedError),
 }
 
 impl Error {
@@ -124,9 +123,7 @@ impl Error {
             | Error::TooLarge(_)
             | Error::NotYet(_)
             | Error::Refused(_) => true,
-            // This is the only variant whose text matters, because a released variant cannot gain
-            // a field. Express any further distinction through the choice of variant.
-            Error::Stopped(coded) => suffix::has_unsent_marker(coded),
+            Error::Stopped(reason) => reason.note() == Some(&Note::CommandNotSent),
             Error::Unknown(_) | Error::SessionExpired => false,
         }
     }
@@ -141,6 +138,7 @@ impl Error {
             (Error::Refused(_), code) => Some(Refusal::from_code(code)),
             (Error::NotYet(_), ErrorCode::NoLongerKept) => Some(Refusal::Gone),
             (Error::Unavailable(_), ErrorCode::ShutOut) => Some(Refusal::Forbidden),
+            (Error::Unavailable(_), ErrorCode::OlderBuild) => Some(Refusal::NotUpgraded),
             (Error::Unavailable(_), code) if code.is_permanent() || code.is_tls_error() => {
                 Some(Refusal::Misconfigured)
             }
@@ -154,26 +152,17 @@ impl Error {
         match self {
             Error::NotLeader { .. } => ErrorCode::NoLeader,
             Error::TooLarge(_) => ErrorCode::TooLarge,
-            _ => self.message_code(),
+            Error::Refused(reason) if reason.code == ErrorCode::Unknown => ErrorCode::Invalid,
+            _ => self.reason().map_or(ErrorCode::Unknown, |reason| reason.code),
         }
-    }
-
-    /// Returns the code that the variant's string carries.
-    fn message_code(&self) -> ErrorCode {
-        // An older build sends no code, so infer the code from its message.
-        let coded = self.raw_message().and_then(|string| suffix::split(string).1);
-        coded.unwrap_or_else(|| match self {
-            Error::Refused(text) => legacy_messages::classify_request(text),
-            Error::Unknown(text) => legacy_messages::classify_outcome(text),
-            Error::Stopped(text) => legacy_messages::classify_fault(text),
-            _ => ErrorCode::Unknown,
-        })
     }
 
     /// Returns the code and the bare message, without the text that `Display` adds.
     pub(crate) fn to_coded(&self) -> CodedError {
-        let text = self.raw_message().map_or_else(|| self.to_string(), suffix::text);
-        self.message_code().with_message(text)
+        match self.reason() {
+            Some(reason) => reason.escaped(),
+            None => self.to_string().into(),
+        }
     }
 
     /// Describes this error for use in a log line or inside another message.
@@ -182,26 +171,25 @@ impl Error {
     /// send that request, and could mistake the statement for the outcome of their own. An
     /// indefinite error keeps its full `Display` text.
     pub(crate) fn message_without_outcome(&self) -> String {
-        if self.is_definite() { self.to_coded().text } else { self.to_string() }
+        if self.is_definite() { self.to_coded().to_string() } else { self.to_string() }
     }
 
-    /// Returns the variant's string, including any `[code]` suffix.
-    fn raw_message(&self) -> Option<&str> {
+    fn reason(&self) -> Option<&CodedError> {
         match self {
             Error::NotLeader { .. } | Error::SessionExpired => None,
-            Error::Overloaded(string)
-            | Error::TooLarge(string)
-            | Error::Refused(string)
-            | Error::NotYet(string)
-            | Error::Unknown(string)
-            | Error::Stopped(string)
-            | Error::Unavailable(string) => Some(string),
+            Error::Overloaded(reason)
+            | Error::TooLarge(reason)
+            | Error::Refused(reason)
+            | Error::NotYet(reason)
+            | Error::Unknown(reason)
+            | Error::Stopped(reason)
+            | Error::Unavailable(reason) => Some(reason),
         }
     }
 
     /// Creates a rejection with the given code.
-    pub(crate) fn refused(code: ErrorCode, text: impl AsRef<str>) -> Self {
-        Error::Refused(suffix::join(text.as_ref(), code))
+    pub(crate) fn refused(code: ErrorCode, text: impl Into<String>) -> Self {
+        Error::Refused(code.with_message(text))
     }
 
     /// Creates a rejection of an invalid request.
@@ -209,9 +197,16 @@ impl Error {
         Error::refused(ErrorCode::Invalid, text.to_string())
     }
 
-    /// Creates the error of a node that `fault` has stopped.
-    pub(crate) fn stopped(fault: CodedError) -> Self {
-        Error::from_coded(Error::Stopped, fault)
+    pub(crate) fn unavailable(reason: impl Into<CodedError>) -> Self {
+        Error::Unavailable(reason.into())
+    }
+
+    pub(crate) fn unknown(reason: impl Into<CodedError>) -> Self {
+        Error::Unknown(reason.into())
+    }
+
+    pub(crate) fn stopped(reason: impl Into<CodedError>) -> Self {
+        Error::Stopped(reason.into())
     }
 
     /// The error for a request that needs storage which the node has closed.
@@ -219,32 +214,15 @@ impl Error {
         Self::Stopped("it was shut down".into())
     }
 
-    /// Creates an error of the given variant from a code and a message.
-    pub(crate) fn from_coded(
-        variant: fn(String) -> Self,
-        CodedError { fact: code, text }: CodedError,
-    ) -> Self {
-        let plain = variant(text.clone());
-        // These variants need a suffix even for `ErrorCode::Unknown`. Without one, `code` would
-        // assume an older build and infer a code from the message.
-        let needs_code = matches!(plain, Error::Refused(_) | Error::Stopped(_));
-        if code == ErrorCode::Unknown && !needs_code {
-            plain
-        } else {
-            variant(suffix::join(&text, code))
-        }
-    }
-
     /// Adds `code` to an error that has none.
     pub(crate) fn or_code(mut self, code: ErrorCode) -> Self {
-        if code != ErrorCode::Unknown
-            && self.code() == ErrorCode::Unknown
-            && let Error::Overloaded(string)
-            | Error::Unavailable(string)
-            | Error::Unknown(string)
-            | Error::Stopped(string) = &mut self
+        if let Error::Overloaded(reason)
+        | Error::Unavailable(reason)
+        | Error::Unknown(reason)
+        | Error::Stopped(reason) = &mut self
+            && reason.code == ErrorCode::Unknown
         {
-            *string = suffix::join(suffix::split(string).0, code);
+            reason.code = code;
         }
         self
     }
@@ -252,21 +230,19 @@ impl Error {
     /// Records that the failed request was a read, so that a stopped node leaves no outcome in
     /// doubt.
     pub(crate) fn of_read(self) -> Self {
-        let Error::Stopped(string) = &self else { return self };
-        let text = suffix::join_read_marker(suffix::split(string).0);
-        Error::from_coded(Error::Stopped, self.code().with_message(text))
+        match self {
+            Error::Stopped(reason) => Error::Stopped(reason.with_note(Note::Read)),
+            other => other,
+        }
     }
 
     /// Records that the failed request only waited for a turn, and so makes the error definite.
     pub(crate) fn of_wait(self) -> Self {
-        match &self {
+        match self {
             // `Stopped` tells a worker to end its loop, whereas `Unavailable` would make it retry.
-            Error::Stopped(string) => {
-                let text = suffix::join_unsent_marker(suffix::split(string).0);
-                Error::from_coded(Error::Stopped, self.code().with_message(text))
-            }
-            _ if self.is_definite() => self,
-            _ => Error::from_coded(Error::Unavailable, self.to_coded()),
+            Error::Stopped(reason) => Error::Stopped(reason.with_note(Note::CommandNotSent)),
+            definite if definite.is_definite() => definite,
+            other => Error::Unavailable(other.to_coded()),
         }
     }
 
@@ -277,30 +253,28 @@ impl Error {
 
     /// Puts `cause` in front of the message of an `Unknown` or `Unavailable` error.
     pub(crate) fn with_cause(mut self, cause: &str) -> Self {
-        if let Error::Unknown(string) | Error::Unavailable(string) = &mut self {
-            *string = format!("{cause}; {string}");
+        if let Error::Unknown(reason) | Error::Unavailable(reason) = &mut self {
+            reason.text = format!("{cause}; {}", reason.text);
         }
         self
     }
 
-    /// Appends the request ID to errors that `sixbells trace` can help to diagnose.
+    /// Adds the request ID to errors that `sixbells trace` can help to diagnose.
     pub(crate) fn with_request_id(self, request_id: u128) -> Self {
-        let variant = match &self {
-            Error::Unknown(_) if !self.is_applied_without_response() => Error::Unknown,
-            Error::Unavailable(_) => Error::Unavailable,
-            _ => return self,
-        };
-        let CodedError { fact: code, text } = self.to_coded();
-        Error::from_coded(variant, code.with_message(suffix::join_request_id(&text, request_id)))
+        let note = Note::RequestId(format!("{request_id:032x}"));
+        match self {
+            Error::Unknown(reason) if reason.code != ErrorCode::CarriedOut => {
+                Error::Unknown(reason.with_note(note))
+            }
+            Error::Unavailable(reason) => Error::Unavailable(reason.with_note(note)),
+            other => other,
+        }
     }
 
     /// Reports that a command was applied, but that its response cannot be delivered.
     pub(crate) fn applied_without_response(reason: &str) -> Self {
-        Error::from_coded(
-            Error::Unknown,
-            ErrorCode::CarriedOut
-                .with_message(format!("{}{reason}", legacy_messages::APPLIED_WITHOUT_RESPONSE)),
-        )
+        let text = format!("the command was carried out, but {reason}");
+        Error::Unknown(ErrorCode::CarriedOut.with_message(text))
     }
 
     /// Whether the command was applied but its response cannot be delivered. A retry cannot resolve
@@ -389,6 +363,8 @@ impl Refusal {
             | ErrorCode::DiskHangs
             | ErrorCode::Repairing
             | ErrorCode::Panicked
+            | ErrorCode::SplitBrain
+            | ErrorCode::SecondCluster
             | ErrorCode::Damaged => Self::Invalid,
         }
     }
@@ -487,8 +463,8 @@ pub enum StartError {
     /// The leader has assigned this ID to an empty [replica](crate::Node::replica), which has
     /// stored it. Start the replica again on the same storage.
     ///
-    /// Only a start with a custom [`Environment`](crate::Environment) returns this.
-    /// [`Builder::start`](crate::Builder::start) restarts by itself.
+    /// Only the test kit sees this. [`Builder::start`](crate::Builder::start) restarts by itself.
+    #[doc(hidden)]
     #[error("this replica was assigned the node ID {0}; start it again")]
     Reassigned(u64),
 }
@@ -523,14 +499,14 @@ impl From<Corruption> for io::Error {
 }
 
 /// Creates the error for a shed request, and counts it under the metric label `reason`.
-pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error {
+pub(crate) fn overloaded(reason: &'static str, text: impl Into<CodedError>) -> Error {
     metric::OVERLOADED.add_labelled(&[("reason", reason)], 1);
     Error::Overloaded(text.into())
 }
 
 /// Creates the error for a request that was shed because its deadline had passed.
 pub(crate) fn expired(text: &str) -> Error {
-    overloaded("expired", text).or_code(ErrorCode::Deadline)
+    overloaded("expired", ErrorCode::Deadline.with_message(text))
 }
 
 /// Whether the disk is full, which is the only disk error treated as recoverable.
@@ -543,7 +519,7 @@ impl ErrorCode {
     pub(crate) fn from_io(error: &io::Error) -> Self {
         let inner = error.get_ref();
         match inner.and_then(|inner| inner.downcast_ref::<CodedError>()) {
-            Some(CodedError { fact: code, .. }) => *code,
+            Some(coded) => coded.code,
             None if inner.is_some_and(|inner| inner.is::<Corruption>()) => Self::Damaged,
             None if is_disk_full(error) => Self::DiskFull,
             None => Self::Unknown,
@@ -584,10 +560,9 @@ mod tests {
             );
         }
         assert_eq!(Error::Refused("made by a program".into()).refusal(), Some(Refusal::Invalid));
-        let unavailable = |code: ErrorCode| {
-            Error::from_coded(Error::Unavailable, code.with_message("x")).refusal()
-        };
+        let unavailable = |code: ErrorCode| Error::Unavailable(code.with_message("x")).refusal();
         assert_eq!(unavailable(ErrorCode::NotListening), None);
+        assert_eq!(unavailable(ErrorCode::OlderBuild), Some(Refusal::NotUpgraded));
         assert_eq!(unavailable(ErrorCode::ShutOut), Some(Refusal::Forbidden));
         assert_eq!(unavailable(ErrorCode::OtherSecret), Some(Refusal::Misconfigured));
     }
@@ -604,8 +579,7 @@ mod tests {
     #[test]
     fn appending_request_id_preserves_code() {
         let error =
-            Error::from_coded(Error::Unavailable, ErrorCode::OtherSecret.with_message("no"))
-                .with_request_id(255);
+            Error::Unavailable(ErrorCode::OtherSecret.with_message("no")).with_request_id(255);
         assert_eq!(error.code(), ErrorCode::OtherSecret);
         assert!(error.to_string().ends_with("00ff. The request was not executed"), "{error}");
     }
@@ -614,7 +588,7 @@ mod tests {
     /// definite failure.
     #[test]
     fn variant_indexes_are_stable() {
-        let text = || String::from("x");
+        let text = || CodedError::from("x");
         let variants = [
             Error::NotLeader { leader: None },
             Error::Overloaded(text()),

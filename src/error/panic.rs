@@ -84,10 +84,8 @@ impl PanicMessage {
 
     /// Appends the message, if any, to an [`Error::Stopped`] for the embedding program.
     pub(crate) fn append_to_error(&self, error: Error) -> Error {
-        if self.0.get().is_none() || !matches!(error, Error::Stopped(_)) {
-            return error;
-        }
-        let CodedError { fact: code, text } = error.to_coded();
-        Error::from_coded(Error::Stopped, code.with_message(self.append_to(text)))
+        let Error::Stopped(mut reason) = error else { return error };
+        reason.text = self.append_to(reason.text);
+        Error::Stopped(reason)
     }
 }

@@ -11,7 +11,7 @@ impl StopReason {
     /// Returns the machine-readable cause. A failed disk operation has the code
     /// [`ErrorCode::Unknown`], unless the disk is full or its data is corrupt.
     pub fn code(&self) -> ErrorCode {
-        self.0.code()
+        self.0.code
     }
 
     /// Returns whether the same program may run again on the same data directory.

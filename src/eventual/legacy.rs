@@ -7,7 +7,7 @@ use super::{
     log::{FinalStateHash, LogMetadata, OperationLogEntry, RecoveredLog},
     protocol::{ProtocolError, ProtocolState},
 };
-use crate::error::legacy_messages::DIVERGED;
+use crate::state_checks::divergence::DIVERGED;
 
 /// How many earlier application versions to try when replaying a log that does not record which
 /// version wrote it.

@@ -81,7 +81,7 @@ impl<R: Runtime> RelayService<R> {
         let target = request.target();
         let is_member = self.ctx.membership().replicators().any(|it| it.peer == target);
         if !is_member {
-            return Err(Error::Unavailable(format!("{target} is not one of its peers")));
+            return Err(Error::unavailable(format!("{target} is not one of its peers")));
         }
 
         let sender = request.sender;
@@ -90,7 +90,7 @@ impl<R: Runtime> RelayService<R> {
             && request.kind == RelayedKind::Sync
             && !self.store.protocol().peers().has_handshake_with(sender.node, sender)
         {
-            return Err(Error::Unavailable(format!(
+            return Err(Error::unavailable(format!(
                 "the relay has not reached this process at the address of node {0}. Check that \
                  node {0} has been added to the cluster with that address",
                 sender.node
@@ -107,7 +107,7 @@ impl<R: Runtime> RelayService<R> {
         let remaining = deadline.saturating_duration_since(R::Instant::now());
         match self.ctx.transport.send(request, relay.as_ref(), remaining).await {
             Ok(response) => Ok((response.request, response.body)),
-            Err(error) => Err(Error::Unavailable(error.reason().text)),
+            Err(error) => Err(Error::unavailable(error.reason().text)),
         }
     }
 
@@ -186,7 +186,7 @@ impl<R: Runtime> RelayService<R> {
         match &result {
             Ok(_) => _ = tls_failures.remove(target),
             // Remember the error, because the next ping may time out before the peer rejects it.
-            Err(error) if error.code().is_tls_error() => _ = tls_failures.insert(target.clone()),
+            Err(error) if error.code.is_tls_error() => _ = tls_failures.insert(target.clone()),
             Err(_) => {}
         }
         result.is_err() && !tls_failures.contains(target)

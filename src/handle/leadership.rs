@@ -160,10 +160,7 @@ impl<S: StateMachine> Lead<S> {
     /// Returns a fencing token that increases each time the leader task starts on any node.
     ///
     /// Include it in requests to external systems, and have them reject tokens lower than the
-    /// highest they have seen. For clusters with mixed sixbells builds, see
-    /// [`UPGRADING.md`].
-    ///
-    /// [`UPGRADING.md`]: https://docs.rs/crate/sixbells/latest/source/UPGRADING.md
+    /// highest they have seen.
     #[doc(alias = "fencing_token")]
     pub fn token(&self) -> u64 {
         self.fencing_token
@@ -229,7 +226,7 @@ impl<S: StateMachine> Lead<S> {
         };
 
         let task_failed = |reason: &dyn fmt::Display| {
-            Error::Unknown(format!("the blocking task failed: {reason}"))
+            Error::unknown(format!("the blocking task failed: {reason}"))
         };
         self.node.run_blocking(Box::new(run)).await.map_err(|e| task_failed(&e))?;
         result_rx.await.map_err(|e| task_failed(&e))?

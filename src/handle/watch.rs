@@ -329,7 +329,7 @@ pub(crate) fn missing_changes_error(
     if unreachable.len() * 2 < member_count {
         Error::refused(ErrorCode::NoLongerKept, text)
     } else {
-        Error::Unavailable(text)
+        Error::unavailable(text)
     }
 }
 

@@ -117,9 +117,10 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
         );
         if let Some(error) = fatal {
             let cause = backend.annotate_error(error).to_coded();
-            let unsent = Error::Unavailable(format!(
-                "the command was not sent, because an earlier command failed: {cause}"
-            ));
+            let reason =
+                cause.with_prefix("the command was not sent, because an earlier command failed: ");
+            // The code describes the earlier command.
+            let unsent = Error::Unavailable(reason.with_code(ErrorCode::Unknown));
             responses.resize(commands.len(), Err(unsent));
         }
     }

@@ -407,7 +407,7 @@ mod tests {
         assert_eq!((setup.id, setup.may_bootstrap), (2, false));
         assert_eq!(setup.advertised_addr().unwrap(), "b:7002");
         assert_eq!(setup.listen.unwrap(), "0.0.0.0:7002");
-        assert_eq!(setup.replica.unwrap().heal_interval, Duration::from_secs(7_200));
+        assert_eq!(setup.replica.unwrap().heal_interval, Duration::from_hours(2));
     }
 
     #[test]

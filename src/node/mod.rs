@@ -246,20 +246,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// Returns `Refused` if the file cannot be written, or `Unavailable` if there is no leader.
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<Backup, Error> {
-        self.backup_with(path, |_, _| {}).await
-    }
-
-    /// Like [`backup`](Self::backup), but calls `progress` with the bytes written so far and the
-    /// total size.
-    ///
-    /// # Errors
-    /// See [`backup`](Self::backup).
-    pub async fn backup_with(
-        &self,
-        path: impl AsRef<Path>,
-        progress: impl Fn(u64, u64) + Send + Sync,
-    ) -> Result<Backup, Error> {
-        self.running.backup(path.as_ref(), &progress).await
+        self.running.backup(path.as_ref(), &|_, _| {}).await
     }
 
     /// Runs a task whenever this node is the leader. Call this on every member. It returns when the
@@ -286,7 +273,7 @@ impl<S: StateMachine> Node<S> {
     ///         if let Err(error) = lead.write(sent).await {
     ///             eprintln!("write failed: {error}");
     ///         }
-    ///         tokio::time::sleep(Duration::from_secs(60)).await;
+    ///         tokio::time::sleep(Duration::from_mins(1)).await;
     ///     }
     /// })
     /// .await;
@@ -341,7 +328,7 @@ impl<S: StateMachine> Node<S> {
     /// [`run_until`](Self::run_until) does. For the simulator.
     #[doc(hidden)]
     pub fn fault_code(&self) -> Option<crate::error::ErrorCode> {
-        Some(self.running.control.fault()?.code())
+        Some(self.running.control.fault()?.code)
     }
 
     /// Shuts the node down gracefully and releases its ports and data directory. A leader transfers

@@ -41,7 +41,6 @@ use crate::{
     transport::{
         Transport,
         encryption::{Encryption, member_name},
-        handler::HandlerService,
         tcp::{NodeOptions, TcpTransport},
     },
     types::ids::NodeId,
@@ -433,7 +432,7 @@ impl NodeSetup {
         let listening = async {
             eventual.ensure_not_diverged().await?;
             let handler = Arc::new(eventual::EventualService(eventual.clone()));
-            transport.listen(HandlerService::new(handler)).await?;
+            transport.listen(handler).await?;
             eventual.prober().check_duplicate_node(&local_addr).await
         };
         if let Err(error) = listening.await {

@@ -74,8 +74,7 @@ pub type TokioRuntime = openraft::impls::TokioRuntime;
 ///   `<TokioRuntime as AsyncRuntime>::Mpsc`, on any executor.
 ///
 /// No runtime value is passed around, so all functions are associated functions. A simulation keeps
-/// its state in a thread-local and runs [`blocking`](Runtime::blocking) work inline. See
-/// `tests/custom_runtime.rs` for a complete example.
+/// its state in a thread-local and runs [`blocking`](Runtime::blocking) work inline.
 pub trait Runtime:
     AsyncRuntime<Sleep: Send, Instant: Send + Sync, TimeoutError: Send> + Send + Sync
 {

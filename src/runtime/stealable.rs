@@ -73,7 +73,7 @@ mod tests {
 
                 runtime::yield_now().await;
                 is_blocked.store(true, Ordering::Relaxed);
-                all_finished.recv_timeout(Duration::from_secs(60))
+                all_finished.recv_timeout(Duration::from_mins(1))
             });
             while !blocker.is_finished() {
                 // Like the watchdog's ticker, this makes an idle worker look for tasks to steal.

@@ -213,7 +213,7 @@ mod tests {
             drop(ping);
             echo.await.unwrap();
         };
-        TokioRuntime::timeout(Duration::from_secs(300), rounds).await.unwrap();
+        TokioRuntime::timeout(Duration::from_mins(5), rounds).await.unwrap();
     }
 
     #[tokio::test]

@@ -102,7 +102,7 @@ pub(crate) async fn fetch_state_hash(
 ) -> Result<Option<StateHash>, Error> {
     let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
     let reply = rpc::StateHash { index }.call(transport, &peer, Lane::Client, TIMEOUT).await;
-    reply.map_err(|error| Error::Unavailable(error.to_string()))?
+    reply.map_err(|error| Error::unavailable(error.to_string()))?
 }
 
 /// Returns each peer that responds, with its hash at `index` if it has one.

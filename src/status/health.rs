@@ -16,7 +16,7 @@ pub(crate) const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node fails liveness once a log write has been pending this long. A cloud volume that is being
 /// migrated recovers sooner.
-pub(crate) const DISK_LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const DISK_LIVENESS_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A call to `apply` is reported as blocked once it has been running this long.
 pub(crate) const APPLY_BLOCKED_AFTER: Duration = Duration::from_secs(2);

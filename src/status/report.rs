@@ -1,8 +1,7 @@
 //! The diagnostic report that each member contributes to a [diagnosis](crate::why).
 //!
 //! Other builds may know more or fewer fields, so reports are encoded by field name, and missing
-//! fields take their defaults. Each error message comes with an [`ErrorCode`]. Older builds send no
-//! code, in which case it is inferred from the message.
+//! fields take their defaults. Each error message comes with an [`ErrorCode`].
 //!
 //! Field names are part of the wire format. In them, a `fact` is an error code, and a `way` is the
 //! network path to a peer.
@@ -16,7 +15,7 @@ use super::{
     tls::TlsStatus,
 };
 use crate::{
-    error::{CodedError, ErrorCode, legacy_messages},
+    error::{CodedError, ErrorCode},
     types::ids::{LogId, NodeId},
 };
 
@@ -141,14 +140,13 @@ pub struct Report {
     /// The member's position in the list, if it is a [replica](crate::Node::replica).
     #[serde(default)]
     pub position: Option<u64>,
-    /// Whether the member has [`catch_panics`](crate::Builder::catch_panics). An older build does
-    /// not say.
+    /// Whether the member has [`catch_panics`](crate::Builder::catch_panics).
     #[serde(default)]
     pub(crate) catches_panics: Option<bool>,
     /// The voters at whose address this member has met another data directory.
     #[serde(default)]
     pub(crate) occupants: BTreeMap<u64, Occupant>,
-    /// The member's TLS settings, or `None` if its build or its transport does not report them.
+    /// The member's TLS settings, or `None` if its transport does not report them.
     #[serde(default)]
     pub tls: Option<TlsStatus>,
     /// How far back the member's log would reach, or `None` if it has not grown in the last hour.
@@ -157,8 +155,7 @@ pub struct Report {
     /// Whether the member has restarted too recently to know the rate of writes.
     #[serde(default)]
     pub(crate) is_log_rate_unknown: bool,
-    /// Whether the member would form a cluster if all disks were empty. An older build does not say,
-    /// and then has no `log_reach` either.
+    /// Whether the member would form a cluster if all disks were empty.
     #[serde(default)]
     pub(crate) may_bootstrap: Option<bool>,
 }
@@ -181,16 +178,18 @@ pub struct Recovery {
 
 impl Recovery {
     /// Explains how to force recovery on `survivor`, with the risks ahead of the setting.
-    ///
-    /// The setting comes last because older builds parse it up to the next space or semicolon.
     pub(crate) fn instructions(&self, survivor: &str) -> String {
         format!(
             "last resort: forced recovery can lose acknowledged writes, and causes split brain \
              if the unreachable voters are still running. Continue only if those voters are \
              permanently lost, and not just restarting or partitioned. Read docs/recovery.md, \
-             then restart {survivor} with {}{self}",
-            legacy_messages::RECOVERY_HINT_PREFIX
+             then restart {survivor} with {}",
+            self.setting()
         )
+    }
+
+    pub(crate) fn setting(&self) -> String {
+        format!("SIXBELLS_RECOVER={self}")
     }
 }
 
@@ -287,7 +286,7 @@ impl Report {
         self.moved_to.as_ref().or(recorded).or(self.peers.get(id)).map(String::as_str)
     }
 
-    /// Creates a report with only a status, which is all that older builds can provide.
+    /// Creates a report with only a status.
     pub(crate) fn from_status(status: Status) -> Self {
         Self {
             status,
@@ -342,10 +341,10 @@ impl Report {
         stop_reasons: BTreeMap<NodeId, CodedError>,
     ) -> Self {
         for (node, rtt) in peer_rtts {
-            self.way_facts.extend(rtt.as_ref().err().map(|reason| (node, reason.code())));
+            self.way_facts.extend(rtt.as_ref().err().map(|reason| (node, reason.code)));
             self.ways.insert(node, rtt.map_err(|reason| reason.text));
         }
-        for (node, CodedError { fact: code, text }) in stop_reasons {
+        for (node, CodedError { code, text, .. }) in stop_reasons {
             self.last_facts.insert(node, code);
             self.last_words.insert(node, text);
         }
@@ -355,47 +354,18 @@ impl Report {
     /// Returns the peers that this member cannot reach, with the errors.
     pub(crate) fn unreachable_peers(&self) -> impl Iterator<Item = (NodeId, CodedError)> {
         let failed = self.ways.iter().filter_map(|(node, rtt)| Some((node, rtt.as_ref().err()?)));
-        failed.map(|(node, text)| {
-            (
-                *node,
-                with_code_or_infer(self.way_facts.get(node), text, legacy_messages::classify_rpc),
-            )
-        })
+        failed.map(|(node, text)| (*node, with_reported_code(self.way_facts.get(node), text)))
     }
 
     /// Returns the stop reasons that peers have reported to this member.
     pub(crate) fn stopped_peers(&self) -> impl Iterator<Item = (NodeId, CodedError)> {
         let all = self.last_words.iter();
-        all.map(|(node, text)| {
-            (
-                *node,
-                with_code_or_infer(
-                    self.last_facts.get(node),
-                    text,
-                    legacy_messages::classify_fault,
-                ),
-            )
-        })
+        all.map(|(node, text)| (*node, with_reported_code(self.last_facts.get(node), text)))
     }
 
     /// Returns the reason that this member stopped, if it has.
     pub(crate) fn fault(&self) -> Option<CodedError> {
-        Some(with_code_or_infer(
-            self.fault_fact.as_ref(),
-            self.status.fault.as_ref()?,
-            legacy_messages::classify_fault,
-        ))
-    }
-
-    /// Returns the parameters for a forced recovery. Older builds include them only in a warning.
-    pub(crate) fn recovery_params(&self) -> Option<Recovery> {
-        let from_warning = || {
-            self.status
-                .warnings
-                .iter()
-                .find_map(|warning| legacy_messages::parse_recovery_hint(warning))
-        };
-        self.recovery.clone().or_else(|| from_warning().map(|(lost, last)| Recovery { lost, last }))
+        Some(with_reported_code(self.fault_fact.as_ref(), self.status.fault.as_ref()?))
     }
 
     /// Returns the samples of the last `seconds` seconds, newest first.
@@ -404,11 +374,7 @@ impl Report {
     }
 }
 
-/// Pairs a message with its error code. If there is none, `infer` infers it from the message.
-pub(crate) fn with_code_or_infer(
-    code: Option<&ErrorCode>,
-    text: &str,
-    infer: fn(&str) -> ErrorCode,
-) -> CodedError {
-    code.copied().unwrap_or_else(|| infer(text)).with_message(text)
+/// Pairs a message with the error code that a report has beside it.
+pub(crate) fn with_reported_code(code: Option<&ErrorCode>, text: &str) -> CodedError {
+    code.copied().unwrap_or(ErrorCode::Unknown).with_message(text)
 }

@@ -8,7 +8,8 @@ use crate::encoding::payload::field_hashes::FieldPaths;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StateHash {
     pub(crate) value: u64,
-    /// Whether the state may contain a hash set, for which older builds compute another value.
+    /// Whether the state may contain a hash set. A stored hash of such a state may have been computed
+    /// differently.
     pub(crate) has_sets: bool,
     /// Per-field hashes, which identify the field in which two states differ.
     pub(crate) fields: FieldPaths,

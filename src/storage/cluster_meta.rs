@@ -263,7 +263,7 @@ impl ClusterMeta {
         let open_disk = disk.clone().ok_or_else(Error::shut_down)?;
         let written = R::blocking(move || change(&*open_disk)).await.and_then(|written| written);
         written.map_err(|e| {
-            Error::Unavailable(format!(
+            Error::unavailable(format!(
                 "failed to write the metadata file `{PREVIOUS_CLUSTER_FILE}`: {e}"
             ))
         })?;
@@ -332,7 +332,7 @@ async fn write_file<R: Runtime, T: Serialize + Send + 'static>(
     let disk = disk.ok_or_else(Error::shut_down)?;
     let written = R::blocking(move || atomic_file::write(&*disk, name, &value)).await.flatten();
     written
-        .map_err(|e| Error::Unavailable(format!("failed to write the metadata file `{name}`: {e}")))
+        .map_err(|e| Error::unavailable(format!("failed to write the metadata file `{name}`: {e}")))
 }
 
 /// Formats `peers` for a message.

@@ -151,6 +151,8 @@ impl StorageHandles {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Permissions do not apply to root, so a symlink loop stands in for them.
@@ -158,9 +160,9 @@ mod tests {
     fn unreadable_log_is_not_reported_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let log_dir = dir.path().join("wal");
-        assert!(matches!(require_log(&log_dir), Err(StartError::Damaged(_))));
+        assert_matches!(require_log(&log_dir), Err(StartError::Damaged(_)));
 
         std::os::unix::fs::symlink(&log_dir, &log_dir).unwrap();
-        assert!(matches!(require_log(&log_dir), Err(StartError::Io { .. })));
+        assert_matches!(require_log(&log_dir), Err(StartError::Io { .. }));
     }
 }

@@ -137,7 +137,7 @@ fn wrong_identity(disk: &dyn Disk, found: String, expected: String) -> StartErro
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
+    use std::{assert_matches, io::Read};
 
     use super::*;
     use crate::storage::MemoryDisk;
@@ -167,14 +167,14 @@ mod tests {
         let disk = MemoryDisk::default();
         open(&disk, identity(1, 11)).unwrap();
         let error = open(&disk, identity(2, 11)).unwrap_err();
-        assert!(matches!(error, StartError::WrongIdentity { .. }), "{error}");
+        assert_matches!(error, StartError::WrongIdentity { .. });
         let error = open(&disk, Identity { engine: "sled".into(), ..identity(1, 11) }).unwrap_err();
         assert!(error.to_string().contains("wal log engine"), "{error}");
 
         let foreign = MemoryDisk::default();
         foreign.create("photos").unwrap();
         let error = open(&foreign, identity(1, 11)).unwrap_err();
-        assert!(matches!(error, StartError::Foreign { .. }), "{error}");
+        assert_matches!(error, StartError::Foreign { .. });
     }
 
     #[test]

@@ -61,9 +61,6 @@ pub use self::log::{
     open::{open_log, open_log_sized},
 };
 
-#[doc(hidden)]
-pub use crate::deprecated::storage::*;
-
 /// Returns the callback for a log write whose caller does not wait for the fsync.
 pub(crate) fn ignore_flush_result() -> FlushCallback {
     Box::new(drop)

@@ -49,7 +49,7 @@ impl<R: Runtime> Prober<R> {
     ) -> Result<NodeInfo, Error> {
         let probe = self.probe_node(node_id, &member.addr).await?;
         if !self.is_from(member, &probe) {
-            return Err(Error::Unavailable(format!(
+            return Err(Error::unavailable(format!(
                 "node {node_id} at {} has another data directory, or belongs to another cluster",
                 member.addr
             )));
@@ -105,7 +105,7 @@ impl<R: Runtime> Prober<R> {
         let committed = self.ctx.log_indexes().committed.max(self.ctx.stats.lag.commit_index());
         let sent_us = self.ctx.uptime.now_us();
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Control, timeout).await;
-        let probe = reply.map_err(|e| Error::Unavailable(e.to_string()))??;
+        let probe = reply.map_err(|e| Error::unavailable(e.to_string()))??;
 
         // A node that only shares a member's ID must not speak for that member.
         let is_impostor =

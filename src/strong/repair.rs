@@ -49,8 +49,7 @@ use crate::{
         SnapshotStore, WalRepair,
     },
     transport::{
-        Caller, HandshakeInfo, Kind, Lane, Message, Peer,
-        handler::{Handler, HandlerService},
+        Caller, HandshakeInfo, Kind, Lane, Message, Peer, RequiredAccess, Service,
         rpc::{self, ProbeRequest, Rpc, StatusRequest, decode_request},
     },
     types::ids::{ClusterId, LogId, NodeId},
@@ -221,7 +220,7 @@ impl Repair {
                 let service = RepairService::<R>::new(self, inspection);
                 self.fetcher
                     .transport
-                    .listen(HandlerService::new(Arc::new(service)))
+                    .listen(Arc::new(service))
                     .await
                     .map_err(|e| e.to_string())?;
             }
@@ -462,8 +461,7 @@ async fn read_entries_for_peer<R: Runtime>(
         ));
     }
     let records = R::blocking(read).await.and_then(|read| read);
-    let records =
-        records.map_err(|e| Error::from_coded(Error::Unavailable, CodedError::from_io(&e)))?;
+    let records = records.map_err(|e| Error::Unavailable(CodedError::from_io(&e)))?;
     Ok(records.into_iter().map(|record| (record.id, record.payload)).collect())
 }
 
@@ -503,7 +501,11 @@ impl<R: Runtime> RepairService<R> {
     }
 }
 
-impl<R: Runtime> Handler for RepairService<R> {
+impl<R: Runtime> Service for RepairService<R> {
+    fn required_access(&self, _request: &Message) -> RequiredAccess {
+        RequiredAccess::Member
+    }
+
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
         if let (Kind::Status, Ok(StatusRequest::Entries { cluster, range })) =
@@ -527,7 +529,7 @@ impl<R: Runtime> Handler for RepairService<R> {
         {
             self.member_addrs.lock().insert((node, addr));
         }
-        let stopped = Error::from_coded(Error::Stopped, self.reason.clone());
+        let stopped = Error::Stopped(self.reason.clone());
         Box::pin(ready(match kind {
             Kind::Status | Kind::Probe => rpc::Status::reply(id, &Err(stopped)),
             _ => rpc::reply::<()>(id, &Err(stopped)),
@@ -541,7 +543,7 @@ impl<R: Runtime> Handler for RepairService<R> {
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         // Accept a node of this cluster. Reject clients, which have no node ID.
         Box::pin(ready(match caller.node {
-            Some(_) => self.handshake.check_same_cluster(caller.handshake_info()),
+            Some(_) => self.handshake.check_same_cluster(caller.handshake_info),
             None => Err(self.reason.clone()),
         }))
     }

@@ -94,7 +94,7 @@ impl<R: Runtime> SchemaChecker<R> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let timeout = self.ctx.config.append_timeout;
         let reply = rpc::Schemas.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
-        reply.map_err(|error| Error::Unavailable(error.to_string()))?
+        reply.map_err(|error| Error::unavailable(error.to_string()))?
     }
 
     /// Gives a node that is about to join the schemas that the cluster has run, without which it
@@ -157,7 +157,7 @@ impl<R: Runtime> SchemaChecker<R> {
     ) -> Result<(), Error> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
-        reply.map_err(|error| Error::Unavailable(error.to_string()))?
+        reply.map_err(|error| Error::unavailable(error.to_string()))?
     }
 
     pub(crate) async fn handle_share_schemas(
@@ -314,7 +314,7 @@ impl<R: Runtime> SchemaChecker<R> {
             (Readability::Unknown, None) => "its schema is not known yet".to_owned(),
         };
 
-        Err(Error::Unavailable(format!(
+        Err(Error::unavailable(format!(
             "node {node} last ran a different application version, which might not support this \
              command ({detail}). Start that node with the new version, or remove it from the \
              cluster"
@@ -375,7 +375,7 @@ impl<R: Runtime> SchemaChecker<R> {
     ) -> Result<DowngradedCommand, Error> {
         let member = self.ctx.membership().get_node(&node).cloned();
         let member = member
-            .ok_or_else(|| Error::Unavailable(format!("node {node} is no longer a member")))?;
+            .ok_or_else(|| Error::unavailable(format!("node {node} is no longer a member")))?;
         let request = rpc::Reencode { command, local: true };
         let rpc_deadline = deadline.min(R::Instant::now() + self.ctx.config.append_timeout);
         match self.ctx.call_member(node, &member, request, rpc_deadline).await {

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The interval between log lines about the same rejected caller.
-pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Maximum number of clients whose denials are tracked.
 const CLIENTS_MAX: usize = 4_096;

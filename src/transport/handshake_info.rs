@@ -4,19 +4,15 @@
 //! little-endian order:
 //!
 //! ```text
-//! cluster u64 | start u48 | reads u16
+//! cluster u64 | incarnation u48 | protocol version u16
 //! ```
 //!
-//! `start` is the sender's [incarnation](crate::storage::cluster_meta), and `reads` is the highest
-//! protocol version that it supports. The public API also calls this metadata a `passport`.
-//!
-//! Builds that predate this metadata send zeros and ignore the field, so all-zero metadata must be
-//! accepted. The metadata is not authenticated: any peer that can connect can claim any value.
+//! The metadata is not authenticated: any peer that can connect can claim any value.
 
 use crate::{
     error::{CodedError, ErrorCode},
     storage::ClusterMeta,
-    transport::protocol_version::PROTOCOL_VERSION,
+    transport::protocol_version::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN},
 };
 
 /// The highest incarnation number.
@@ -33,12 +29,9 @@ pub struct HandshakeInfo {
     /// The node's 48-bit incarnation number. It increases with each restart, and differs even
     /// between copies of a data directory. It is 0 for clients, or if the disk was too full to
     /// record it.
-    #[doc(alias = "incarnation")]
-    pub start: u64,
-    /// The highest protocol version that the node or client supports, or 0 if it does not advertise
-    /// one.
-    #[doc(alias = "protocol_version")]
-    pub reads: u16,
+    pub incarnation: u64,
+    /// The highest protocol version that the node or client supports.
+    pub protocol_version: u16,
 }
 
 /// A node or client that is requesting a connection.
@@ -48,8 +41,7 @@ pub struct Caller {
     /// The calling node; `None` for a client.
     pub node: Option<u64>,
     /// The caller's handshake metadata.
-    #[doc(alias = "handshake_info")]
-    pub passport: HandshakeInfo,
+    pub handshake_info: HandshakeInfo,
     /// Whether the caller knows the target node's disk ID, which implies that it considers the
     /// target a member of its cluster.
     pub knows_disk: bool,
@@ -64,7 +56,7 @@ impl HandshakeInfo {
     /// Creates handshake metadata from a cluster ID and an incarnation, with this build's protocol
     /// version.
     pub fn new(cluster_id: u64, incarnation: u64) -> Self {
-        Self { cluster: cluster_id, start: incarnation, reads: PROTOCOL_VERSION }
+        Self { cluster: cluster_id, incarnation, protocol_version: PROTOCOL_VERSION }
     }
 
     /// Returns the handshake metadata of a strong-mode node.
@@ -77,22 +69,30 @@ impl HandshakeInfo {
     /// # Errors
     /// Fails if both have a cluster ID and the IDs differ. The message is worded to follow this
     /// side's name, as in "node 3 ...".
-    pub fn fits(self, other: HandshakeInfo) -> Result<(), String> {
+    pub fn check_same_cluster(self, other: HandshakeInfo) -> Result<(), CodedError> {
         if cluster_ids_compatible(self.cluster, other.cluster) {
             return Ok(());
         }
         let local_id = self.cluster;
         let peer_id = other.cluster;
-        Err(format!(
+        Err(ErrorCode::OtherCluster.with_message(format!(
             "belongs to another cluster of the same name (cluster ID {local_id:016x}, not \
              {peer_id:016x}). List each node in the peers of one cluster only, and give each \
              cluster a unique name"
-        ))
+        )))
     }
 
-    /// Like [`fits`](Self::fits), but includes an error code.
-    pub(crate) fn check_same_cluster(self, other: HandshakeInfo) -> Result<(), CodedError> {
-        self.fits(other).map_err(|text| ErrorCode::OtherCluster.with_message(text))
+    /// Checks that this build can talk to the sender of this metadata. The message is worded to
+    /// follow the sender's name.
+    pub(super) fn check_version(self) -> Result<(), CodedError> {
+        if self.protocol_version >= PROTOCOL_VERSION_MIN {
+            return Ok(());
+        }
+        Err(ErrorCode::OlderBuild.with_message(format!(
+            "runs a sixbells build that is too old (protocol version {}, but at least \
+             {PROTOCOL_VERSION_MIN} is required). Upgrade it as sixbells's CHANGELOG.md describes",
+            self.protocol_version
+        )))
     }
 
     /// Returns the metadata to send to `to`. A caller that does not know the peer's disk ID is only
@@ -103,7 +103,7 @@ impl HandshakeInfo {
 
     /// Packs the metadata into the header field, in the layout shown in the module documentation.
     pub(super) fn to_header(self) -> u128 {
-        let Self { cluster: cluster_id, start: incarnation, reads: protocol_version } = self;
+        let Self { cluster: cluster_id, incarnation, protocol_version } = self;
         u128::from(cluster_id)
             | u128::from(incarnation & INCARNATION_MAX) << 64
             | u128::from(protocol_version) << 112
@@ -113,8 +113,8 @@ impl HandshakeInfo {
         let [c0, c1, c2, c3, c4, c5, c6, c7, s0, s1, s2, s3, s4, s5, r0, r1] = header.to_le_bytes();
         Self {
             cluster: u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]),
-            start: u64::from_le_bytes([s0, s1, s2, s3, s4, s5, 0, 0]),
-            reads: u16::from_le_bytes([r0, r1]),
+            incarnation: u64::from_le_bytes([s0, s1, s2, s3, s4, s5, 0, 0]),
+            protocol_version: u16::from_le_bytes([r0, r1]),
         }
     }
 }
@@ -122,11 +122,7 @@ impl HandshakeInfo {
 impl Caller {
     /// Describes a connection from `node` as the target `to` sees it.
     pub fn new(node: Option<u64>, handshake_info: HandshakeInfo, to: &super::Peer) -> Self {
-        Self { node, passport: handshake_info.for_peer(to), knows_disk: to.disk.is_some() }
-    }
-
-    pub(crate) fn handshake_info(&self) -> HandshakeInfo {
-        self.passport
+        Self { node, handshake_info: handshake_info.for_peer(to), knows_disk: to.disk.is_some() }
     }
 }
 
@@ -139,8 +135,8 @@ mod tests {
     fn golden_bytes() {
         let info = HandshakeInfo {
             cluster: 0x0807_0605_0403_0201,
-            start: 0x0e0d_0c0b_0a09,
-            reads: 0x100f,
+            incarnation: 0x0e0d_0c0b_0a09,
+            protocol_version: 0x100f,
         };
         let bytes = info.to_header().to_le_bytes();
         assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
@@ -151,8 +147,8 @@ mod tests {
     fn only_distinct_nonzero_cluster_ids_conflict() {
         let info = |cluster| HandshakeInfo::new(cluster, 1);
         for (one, other) in [(0, 0), (0, 7), (7, 0), (7, 7)] {
-            assert_eq!(info(one).fits(info(other)), Ok(()));
+            assert_eq!(info(one).check_same_cluster(info(other)), Ok(()));
         }
-        assert!(info(7).fits(info(8)).is_err());
+        assert!(info(7).check_same_cluster(info(8)).is_err());
     }
 }

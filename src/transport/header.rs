@@ -1,6 +1,6 @@
 //! Typed accessors for the 16-byte header field [`Message::request`].
 //!
-//! The frame header cannot grow without breaking older builds, so messages that need no request ID
+//! The frame header cannot grow without breaking rolling upgrades, so messages that need no request ID
 //! use the field for other data:
 //!
 //! | Message | Accessor |
@@ -12,7 +12,7 @@
 //! | A Raft RPC | [`Message::raft_header`] |
 //! | The reply to `AppendEntries` | [`Message::follower_flags`] |
 //!
-//! The oldest builds send 0 in place of the last five, so 0 always means "not specified".
+//! In the last three, 0 means "not specified".
 
 use super::{HandshakeInfo, Message};
 use crate::{
@@ -32,8 +32,7 @@ const WATCHERS_FLAG: u128 = 1 << 125;
 const TERM_SHIFT: u32 = 65;
 const TERM_MASK: u64 = (1 << 48) - 1;
 
-/// What a follower reports about itself in a reply to `AppendEntries`. Builds that predate a flag
-/// neither set nor read it.
+/// What a follower reports about itself in a reply to `AppendEntries`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FollowerFlags {
     /// The follower has too many unapplied entries.
@@ -57,15 +56,12 @@ impl Message {
         HandshakeInfo::from_header(self.request)
     }
 
-    /// Returns the error code of a `Refused` message, or `None` if the sender predates codes. An
-    /// unrecognized code reads as a generic rejection.
-    pub(super) fn rejection_code(&self) -> Option<ErrorCode> {
-        if self.request == 0 {
-            return None;
-        }
+    /// Returns the error code of a `Refused` message. An unrecognized code reads as a generic
+    /// rejection.
+    pub(super) fn rejection_code(&self) -> ErrorCode {
         match ErrorCode::from_number(self.request) {
-            None | Some(ErrorCode::Unknown) => Some(ErrorCode::Refused),
-            code => code,
+            None | Some(ErrorCode::Unknown) => ErrorCode::Refused,
+            Some(code) => code,
         }
     }
 

@@ -25,10 +25,7 @@ use std::{
 use futures_util::future::try_join;
 use tokio::{sync::Semaphore, task::unconstrained};
 
-use super::{
-    ANY_CLUSTER_ID, CallError, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service,
-    Transport, Turn,
-};
+use super::{Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service, Transport, Turn};
 use crate::{
     error::{CodedError, ErrorCode, StartError},
     runtime::{
@@ -186,11 +183,12 @@ impl<R: Runtime> MemoryTransport<R> {
             listener.ok_or_else(|| ErrorCode::NotListening.with_message("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &listener.identity;
         if *cluster != self.cluster_name {
-            let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster_name);
+            let text =
+                format!("the address belongs to cluster {cluster:?}, not {:?}", self.cluster_name);
             return Err(ErrorCode::OtherClusterName.with_message(text));
         }
         if let Some(expected) = to.node.filter(|expected| expected != node) {
-            let message = format!("this is node {node}");
+            let message = format!("the address belongs to node {node}");
             let service = listener.service.clone();
             drop(state);
             service.on_node_id_mismatch(self.caller(to), expected);
@@ -204,7 +202,7 @@ impl<R: Runtime> MemoryTransport<R> {
             let service = listener.service.clone();
             drop(state);
             // Report the disk ID mismatch to the node, which uses it to detect split brain.
-            service.mistaken(self.caller(to));
+            service.on_disk_id_mismatch(self.caller(to));
             return Err(ErrorCode::OtherDisk.with_message(message));
         }
         Ok(MemoryRoute::To(listener.clone()))
@@ -220,9 +218,9 @@ impl<R: Runtime> MemoryTransport<R> {
                 .filter(|local| Arc::ptr_eq(&local.close_signal, &self.close_signal))
                 .map(|local| local.service.clone())
         };
-        // `passport` returns a node's handshake metadata. A client has no cluster ID or
+        // A client has no cluster ID or
         // incarnation, so it sends zeros.
-        let info = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.passport());
+        let info = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.handshake_info());
         Caller::new(self.identity.as_ref().map(|identity| identity.node), info, to)
     }
 
@@ -240,7 +238,7 @@ impl<R: Runtime> MemoryTransport<R> {
             return Ok(());
         }
 
-        let admitted = service.admit_explained(self.caller(to)).await;
+        let admitted = service.admit(self.caller(to)).await;
         admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
         self.connections.lock().entry(to.clone()).or_default().insert(lane, close_signal.clone());
         Ok(())
@@ -301,18 +299,6 @@ impl<R: Runtime> MemoryTransport<R> {
 
 impl<R: Runtime> Transport for MemoryTransport<R> {
     fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(ANY_CLUSTER_ID, to, lane, request, timeout);
-        Box::pin(async { call.await.map_err(|rpc_error| rpc_error.error) })
-    }
-
-    /// Sends an RPC. A failure includes its error code.
-    fn call_explained<'a>(
         &'a self,
         _cluster: u64,
         to: &'a Peer,

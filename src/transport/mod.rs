@@ -1,14 +1,13 @@
 //! Request-reply messaging between nodes, and from clients to nodes.
 //!
-//! A [`Transport`] sends a [`Message`] to a [`Peer`] on a [`Lane`]. It returns the reply, or a
-//! [`CallError`] that indicates whether the message may have been delivered. [`RpcError`] adds a
-//! machine-readable error code ([`ErrorCode`]). [`tcp`] is the production implementation, and
-//! simulated networks implement the same trait.
+//! A [`Transport`] sends a [`Message`] to a [`Peer`] on a [`Lane`]. It returns the reply, or an
+//! [`RpcError`] that indicates whether the message may have been delivered. [`tcp`] is the
+//! production implementation, and the test kit's simulated networks implement the same trait. This
+//! module is exempt from semantic versioning.
 //!
 //! A *cluster ID* is chosen at random during bootstrap, and distinguishes clusters of the same
 //! name. The [disk ID](crate::storage::Identity::disk) keeps a node that has lost its data from
-//! passing for the member that it was. Methods that end in `_explained` add an error code to the
-//! result.
+//! passing for the member that it was.
 //!
 //! An implementation must guarantee the following:
 //!
@@ -25,7 +24,6 @@
 
 pub(crate) mod audit;
 pub(crate) mod encryption;
-pub(crate) mod handler;
 mod handshake_info;
 mod header;
 pub(crate) mod loopback;
@@ -37,6 +35,7 @@ mod rights;
 pub(crate) mod rpc;
 #[cfg(feature = "otel")]
 pub(crate) mod spans;
+pub(crate) mod swappable;
 pub mod tcp;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -51,7 +50,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use crate::{
-    error::{CodedError, ErrorCode, StartError, legacy_messages},
+    error::{CodedError, ErrorCode, StartError},
     status::tls::TlsStatus,
     types::text::printable,
 };
@@ -64,14 +63,11 @@ pub(crate) use self::header::{FollowerFlags, RaftHeader};
 pub use self::rights::{RequiredAccess, Rights};
 pub use self::wire::Kind;
 
-#[doc(hidden)]
-pub use crate::deprecated::transport::*;
-
 /// The cluster ID to pass to an RPC that may go to a node of any cluster.
-pub(crate) const ANY_CLUSTER_ID: u64 = 0;
+pub const ANY_CLUSTER_ID: u64 = 0;
 
-/// The maximum number of long polls that a caller waits for on one connection. Released nodes rely
-/// on it.
+/// The maximum number of long polls that a caller waits for on one connection. Nodes of other builds
+/// rely on it.
 pub(crate) const LONG_POLLS_MAX: usize = 512;
 
 /// Estimates how many hosts have the addresses `ips`. One host may have an address of each family.
@@ -148,27 +144,22 @@ pub enum CallError {
 #[non_exhaustive]
 pub struct RpcError {
     /// The error code.
-    #[doc(alias = "code")]
-    pub fact: ErrorCode,
+    pub code: ErrorCode,
     /// Whether the message may have been delivered, with a human-readable reason.
     pub error: CallError,
 }
 
 impl RpcError {
     /// Creates an error for a message that was definitely not sent.
-    pub fn not_sent(to: &Peer, CodedError { fact: code, text }: CodedError) -> Self {
-        Self { fact: code, error: CallError::NotSent { to: to.to_string(), reason: text } }
+    pub fn not_sent(to: &Peer, CodedError { code, text, .. }: CodedError) -> Self {
+        Self { code, error: CallError::NotSent { to: to.to_string(), reason: text } }
     }
 
     /// Creates an error for a message that may have been sent. It implies nothing about the peer's
     /// health.
     pub fn lost(to: &Peer, reason: impl Into<String>) -> Self {
         let error = CallError::Lost { to: to.to_string(), reason: reason.into() };
-        Self { fact: ErrorCode::Unknown, error }
-    }
-
-    pub(crate) fn code(&self) -> ErrorCode {
-        self.fact
+        Self { code: ErrorCode::Unknown, error }
     }
 
     /// Whether the message may have reached the peer.
@@ -178,30 +169,18 @@ impl RpcError {
 
     /// Whether the request was not sent because the peer is busy with this caller's earlier ones.
     pub(crate) fn is_backlog(&self) -> bool {
-        self.fact == ErrorCode::BacklogFull && !self.was_sent()
+        self.code == ErrorCode::BacklogFull && !self.was_sent()
     }
 
     /// Returns the error code and reason, without the peer's name.
     pub(crate) fn reason(self) -> CodedError {
         let (CallError::NotSent { reason, .. } | CallError::Lost { reason, .. }) = self.error;
-        self.fact.with_message(reason)
+        self.code.with_message(reason)
     }
 
     /// Returns the error code and the full message.
     pub(crate) fn to_coded_error(&self) -> CodedError {
-        self.fact.with_message(self.to_string())
-    }
-}
-
-impl From<CallError> for RpcError {
-    /// Infers the error code from the message, for transports that provide none. Only the built-in
-    /// transports' messages are recognized.
-    fn from(error: CallError) -> Self {
-        let code = match &error {
-            CallError::NotSent { reason, .. } => legacy_messages::classify_rpc(reason),
-            CallError::Lost { .. } => ErrorCode::Unknown,
-        };
-        Self { fact: code, error }
+        self.code.with_message(self.to_string())
     }
 }
 
@@ -264,8 +243,7 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Returns the handshake metadata that this node presents on inbound and outbound connections.
-    #[doc(alias = "handshake_info")]
-    fn passport(&self) -> HandshakeInfo {
+    fn handshake_info(&self) -> HandshakeInfo {
         // No cluster ID and no incarnation.
         HandshakeInfo::new(0, 0)
     }
@@ -273,33 +251,20 @@ pub trait Service: Send + Sync + 'static {
     /// Decides whether to accept a caller. Called once per connection, before any request is
     /// served.
     ///
-    /// The error is a human-readable reason, worded to follow the node's name, as in "node 3 ...".
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        // Accept the caller unless its cluster ID differs from this node's.
-        Box::pin(ready(self.passport().fits(caller.passport)))
-    }
-
-    /// Like [`admit`](Self::admit), but includes an error code. Transports that can transmit the
-    /// code should call this method.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        let admitted = self.admit(caller);
-        Box::pin(async {
-            admitted
-                .await
-                .map_err(|text| legacy_messages::classify_handshake(&text).with_message(text))
-        })
+    /// The error's message is worded to follow the node's name, as in "node 3 ...".
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        Box::pin(ready(self.handshake_info().check_same_cluster(caller.handshake_info)))
     }
 
     /// Returns the authorization that `request` requires.
-    #[doc(alias = "required_access")]
-    fn needs(&self, request: &Message) -> RequiredAccess {
+    fn required_access(&self, request: &Message) -> RequiredAccess {
         RequiredAccess::of(request.kind)
     }
 
     /// Serves a request from a client that has only [`Rights::Read`].
     ///
     /// Override this if [`serve`](Self::serve) gives a read a side effect that such a client must
-    /// not cause. Requests that are served in batches (see [`shares`](Self::shares)) may bypass it.
+    /// not cause. Requests that are served in batches may bypass it.
     fn serve_read_only(
         &self,
         request: Message,
@@ -323,46 +288,35 @@ pub trait Service: Send + Sync + 'static {
 
     /// Stamps a request with the authenticated client name, overwriting any name that the client
     /// supplied. The name is `None` if the client has no authenticated name.
-    #[doc(alias = "attach_identity")]
-    fn sign(&self, request: Message, _client: Option<&str>) -> Message {
+    fn attach_identity(&self, request: Message, _client: Option<&str>) -> Message {
         request
     }
 
     /// Called after a caller was rejected because it expected this node to have a different disk
     /// ID.
-    #[doc(alias = "on_disk_id_mismatch")]
-    fn mistaken(&self, _caller: Caller) {}
+    fn on_disk_id_mismatch(&self, _caller: Caller) {}
 
     /// Called after a caller was rejected because it expected the node `expected` at this address.
     /// A [replica](crate::Node::replica) uses this to detect a split brain.
     fn on_node_id_mismatch(&self, _caller: Caller, _expected: u64) {}
 
     /// Returns `true` if requests of this kind are cheaper to serve in batches.
-    #[doc(alias = "is_batchable")]
-    fn shares(&self, _kind: Kind) -> bool {
+    fn is_batchable(&self, _kind: Kind) -> bool {
         false
     }
 
-    /// Serves a batch of requests of one kind for which [`shares`](Self::shares) returns `true`.
+    /// Serves a batch of requests of one kind that [is batchable](Self::is_batchable).
     ///
     /// Each request is handled as by [`serve`](Self::serve) and receives its reply as soon as
     /// possible. A batch has at most 4,096 requests and fits in one frame.
-    #[doc(alias = "serve_batch")]
-    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
-        serve_each(requests, &|request, remaining| self.serve(request, remaining))
+    fn serve_batch(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+        let served =
+            join_all(requests.into_iter().map(|Request { message, remaining, answer }| {
+                let reply = self.serve(message, remaining);
+                async move { answer(reply.await) }
+            }));
+        Box::pin(async move { drop(served.await) })
     }
-}
-
-/// Serves the requests of a batch individually and concurrently.
-fn serve_each(
-    requests: Vec<Request>,
-    serve: &dyn Fn(Message, Duration) -> BoxFuture<'static, Message>,
-) -> BoxFuture<'static, ()> {
-    let served = join_all(requests.into_iter().map(|Request { message, remaining, answer }| {
-        let reply = serve(message, remaining);
-        async move { answer(reply.await) }
-    }));
-    Box::pin(async move { drop(served.await) })
 }
 
 /// An inbound request with its reply callback.
@@ -385,43 +339,17 @@ impl fmt::Debug for Request {
 /// The network interface of a node or client. See the module documentation for its contract.
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Sends a request, and waits for its reply for at most `timeout`.
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>>;
-
-    /// Like [`call`](Self::call), but does not send to a node with a different [cluster
-    /// ID](HandshakeInfo::cluster). An ID of 0 matches any cluster. Transports that do not exchange
-    /// handshake metadata skip the check.
-    fn call_within<'a>(
-        &'a self,
-        _cluster: u64,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        self.call(to, lane, request, timeout)
-    }
-
-    /// Like [`call_within`](Self::call_within), but includes an error code, which nodes and clients
-    /// use to decide how to react.
     ///
-    /// Implement this if your transport knows why calls fail, or wraps one that does.
-    fn call_explained<'a>(
+    /// The request is not sent to a node whose [cluster ID](HandshakeInfo::cluster) differs from
+    /// `cluster`, unless that is [`ANY_CLUSTER_ID`].
+    fn call<'a>(
         &'a self,
         cluster: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, RpcError>> {
-        let call = self.call_within(cluster, to, lane, request, timeout);
-        Box::pin(async { Ok(call.await?) })
-    }
+    ) -> BoxFuture<'a, Result<Message, RpcError>>;
 
     /// Opens the connection for `lane` in the background, or keeps it open, so that a later call
     /// does not wait for the handshakes. A node repeats this hint for as long as it applies.
@@ -438,8 +366,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ///
     /// Clients use it to distinguish a large reply from an unresponsive node. A transport that
     /// delivers replies whole and independently can always return 0.
-    #[doc(alias = "recv_progress")]
-    fn reads_from(&self, _node: &Peer) -> u64 {
+    fn recv_progress(&self, _node: &Peer) -> u64 {
         0
     }
 
@@ -465,21 +392,18 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     }
 
     /// Returns everything that `addr` last resolved to, without a new lookup.
-    #[doc(hidden)]
     fn known_ips(&self, _addr: &str) -> Vec<SocketAddr> {
         Vec::new()
     }
 
     /// Reports that the node behind `to` was of no use on [`Lane::Client`]. Returns `true` if later
     /// calls go to another host of that name. Pending calls are not affected.
-    #[doc(hidden)]
     fn try_next_ip(&self, _to: &Peer) -> bool {
         false
     }
 
     /// Resolves `to` again, so that later calls on [`Lane::Client`] do not use a connection to an IP
     /// address that the name has lost. Returns whether the name resolves.
-    #[doc(hidden)]
     fn follow_name<'a>(&'a self, _to: &'a Peer) -> BoxFuture<'a, bool> {
         Box::pin(ready(true))
     }
@@ -503,25 +427,18 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>>;
 
     /// Returns when the certificate of this node expires, as the time since the Unix epoch.
-    #[doc(hidden)]
     fn certificate_expiry(&self) -> Option<Duration> {
         None
     }
 
     /// Returns the active TLS settings, or `None` if they are unknown.
-    #[doc(hidden)]
     fn tls_status(&self) -> Option<TlsStatus> {
         None
     }
 
     /// Returns transport-wide warnings, such as an unusable certificate, as one sentence each.
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<CodedError> {
         Vec::new()
-    }
-
-    /// Like [`warnings`](Self::warnings), but includes error codes.
-    fn warnings_explained(&self) -> Vec<CodedError> {
-        self.warnings().into_iter().map(|text| ErrorCode::Unknown.with_message(text)).collect()
     }
 
     /// Stops serving and closes all connections. In-flight calls fail immediately.

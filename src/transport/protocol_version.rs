@@ -1,11 +1,10 @@
 //! The protocol version, and its negotiation in message headers. A *build* is a version of sixbells
 //! itself, as opposed to the application version.
 //!
-//! Older builds reject replies with unknown fields, so a requester announces its highest protocol
-//! version. The message header has no field for that, so the version reuses the request ID field
-//! (`request`), in which the oldest builds send 0. The server omits any newer fields from its
-//! reply, and reports the version that it chose in the same header field. The oldest servers just
-//! echo the header, which reads as reply version 0.
+//! Replies are encoded by position, so a requester announces the highest protocol version that it
+//! can decode. The message header has no field for that, so the version reuses the request ID field
+//! (`request`). The server omits any newer fields from its reply, and reports the version that it
+//! chose in the same header field.
 //!
 //! The layout of the 128-bit field, from the most significant bit:
 //!
@@ -17,36 +16,8 @@
 /// handshake. It gates both versioned responses and new kinds of log entries.
 pub(crate) const PROTOCOL_VERSION: u16 = 19;
 
-/// The first protocol version that supports eventual mode's version operations.
-pub(crate) const CLUSTER_VERSION_PROTOCOL: u16 = 3;
-
-/// The first protocol version that supports the entry that starts a leader task.
-pub(crate) const FENCING_TOKEN_PROTOCOL: u16 = 5;
-
-/// The first protocol version that supports time-based key retention.
-pub(crate) const KEY_RETENTION_PROTOCOL: u16 = 5;
-
-/// The first protocol version that supports readers.
-pub(crate) const READER_PROTOCOL: u16 = 11;
-
-/// The first protocol version that supports HLC offsets.
-pub(crate) const HLC_OFFSET_PROTOCOL: u16 = 11;
-
-/// The first protocol version that supports `SyncRequestExt`.
-pub(crate) const SYNC_EXT_PROTOCOL: u16 = 11;
-
-/// The first protocol version in which a state with tables may be nested more deeply than a
-/// command.
-pub(crate) const DEEP_STATE_PROTOCOL: u16 = 12;
-
-/// The first protocol version that relays requests, and that accepts batches with omissions.
-pub(crate) const RELAY_PROTOCOL: u16 = 13;
-
-/// The first protocol version that stages batches, and that sends version vectors as differences.
-pub(crate) const STAGING_PROTOCOL: u16 = 14;
-
-/// The first protocol version in which the members record a new disk before it joins.
-pub(crate) const RECORD_DISK_PROTOCOL: u16 = 19;
+/// The lowest protocol version that the handshake accepts: that of the previous release.
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 19;
 
 /// Marks a `request` field that carries versions: "formats!" in ASCII.
 const MAGIC: u64 = 0x666f_726d_6174_7321;
@@ -59,8 +30,8 @@ pub(crate) const fn request_header_with_cluster(cluster_id: u64) -> u128 {
     REQUEST_HEADER | (cluster_tag(cluster_id) as u128) << 32
 }
 
-/// Whether a request may come from `cluster_id`. Older builds send no cluster ID, and always match.
-/// So does an unset ID (0) on either side.
+/// Whether a request may come from `cluster_id`. A header without a cluster tag always matches,
+/// and so does an unset ID (0) on either side.
 pub(crate) fn may_be_from_cluster(header: u128, cluster_id: u64) -> bool {
     let sender_tag = header >> 32 & u128::from(u32::MAX);
     let has_magic = header >> 64 == u128::from(MAGIC);
@@ -81,7 +52,7 @@ pub(crate) const fn pack_versions(max_version: u16, reply_version: u16) -> u128 
     (MAGIC as u128) << 64 | (reply_version as u128) << 16 | max_version as u128
 }
 
-/// The protocol versions in a message header. Both are 0 if the sender predates versioning.
+/// The protocol versions in a message header. Both are 0 if the header carries none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Versions {
     /// The highest version that the requester can decode.

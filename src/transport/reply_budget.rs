@@ -166,7 +166,7 @@ pub(crate) fn record_result(result: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{assert_matches, time::Duration};
 
     use futures_util::FutureExt;
 
@@ -184,7 +184,7 @@ mod tests {
         let node = Arc::default();
         let [frozen, other] = [(); 2].map(|()| Account::new(&node));
         let unsent = frozen.clone().charge(NODE_BYTES_MAX);
-        assert!(matches!(reserve_for(&frozen).await, Err(Error::Overloaded(_))));
+        assert_matches!(reserve_for(&frozen).await, Err(Error::Overloaded(_)));
 
         let _first = reserve_for(&other).await.unwrap();
         let mut second = Box::pin(reserve_for(&other));

@@ -2,11 +2,7 @@
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures_util::TryFutureExt;
-
-use super::{
-    ANY_CLUSTER_ID, BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport,
-};
+use super::{BoxFuture, Lane, Message, Peer, RpcError, Service, Transport};
 use crate::{
     error::{CodedError, StartError},
     status::tls::TlsStatus,
@@ -16,7 +12,7 @@ use crate::{
 pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {
     fn inner(&self) -> &dyn Transport;
 
-    /// Replaces [`Transport::call_explained`] and the other ways to call.
+    /// Replaces [`Transport::call`].
     fn on_call<'a>(
         &'a self,
         cluster: u64,
@@ -36,28 +32,6 @@ pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {
 impl<W: Wrapper> Transport for W {
     fn call<'a>(
         &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        self.call_within(ANY_CLUSTER_ID, to, lane, request, timeout)
-    }
-
-    fn call_within<'a>(
-        &'a self,
-        cluster: u64,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(cluster, to, lane, request, timeout);
-        Box::pin(call.map_err(|failure| failure.error))
-    }
-
-    fn call_explained<'a>(
-        &'a self,
         cluster: u64,
         to: &'a Peer,
         lane: Lane,
@@ -75,8 +49,8 @@ impl<W: Wrapper> Transport for W {
         self.inner().cluster_of(node)
     }
 
-    fn reads_from(&self, node: &Peer) -> u64 {
-        self.inner().reads_from(node)
+    fn recv_progress(&self, node: &Peer) -> u64 {
+        self.inner().recv_progress(node)
     }
 
     fn member_address(&self, addr: &str) -> Result<String, String> {
@@ -119,12 +93,8 @@ impl<W: Wrapper> Transport for W {
         self.inner().tls_status()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<CodedError> {
         self.inner().warnings()
-    }
-
-    fn warnings_explained(&self) -> Vec<CodedError> {
-        self.inner().warnings_explained()
     }
 
     fn close(&self) {

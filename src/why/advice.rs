@@ -145,9 +145,13 @@ pub(super) fn describe_tls_failure(code: ErrorCode) -> &'static str {
     }
 }
 
+pub(super) const UPGRADE_SIXBELLS: &str =
+    "Upgrade sixbells on the node that is too old, as sixbells's CHANGELOG.md describes.";
+
 /// Returns the advice for a failed RPC, or `None` if all we know is that there was no response.
 pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
+        ErrorCode::OlderBuild => UPGRADE_SIXBELLS,
         ErrorCode::OtherSecret => {
             "Give all members the same secret, or certificates signed by the \
              same CA. The files are reloaded within seconds."

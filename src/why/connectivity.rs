@@ -66,10 +66,10 @@ pub(super) fn tls_mismatch(view: &ClusterView<'_>) -> Vec<Finding> {
     for report in view.reports {
         let from = report.status.id;
         for (to, reason) in
-            report.unreachable_peers().filter(|(_, reason)| reason.code().is_tls_error())
+            report.unreachable_peers().filter(|(_, reason)| reason.code.is_tls_error())
         {
             let evidence = format!("node {from} to node {to}: {reason}");
-            failures.entry(reason.code()).or_default().push(([from, to], evidence));
+            failures.entry(reason.code).or_default().push(([from, to], evidence));
         }
     }
 
@@ -108,7 +108,7 @@ fn describe_endpoints(endpoints: &[[u64; 2]]) -> String {
 /// Returns whether RPCs to `node_id` fail because of TLS, which [`tls_mismatch`] reports.
 fn has_tls_failure(view: &ClusterView<'_>, node_id: NodeId) -> bool {
     let mut failed = view.reports.iter().flat_map(Report::unreachable_peers);
-    failed.any(|(to, reason)| to == node_id && reason.code().is_tls_error())
+    failed.any(|(to, reason)| to == node_id && reason.code.is_tls_error())
 }
 
 /// Returns whether the reporting members receive from a leader that they cannot reach. Their failed
@@ -132,8 +132,8 @@ fn leader_port_blocked(view: &ClusterView<'_>) -> Option<Finding> {
     for report in view.reports {
         let mut failed = report.unreachable_peers();
         let (_, reason) =
-            failed.find(|(to, reason)| *to == leader && !reason.code().is_tls_error())?;
-        codes.push(reason.code());
+            failed.find(|(to, reason)| *to == leader && !reason.code.is_tls_error())?;
+        codes.push(reason.code);
         evidence.push(format!("node {} to node {leader}: {reason}", report.status.id));
     }
 
@@ -177,10 +177,10 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = view.reports.iter().filter_map(|report| {
         let id = report.status.id;
         let leader = report.follows?;
-        let failed = report.unreachable_peers().filter(|(_, reason)| !reason.code().is_tls_error());
+        let failed = report.unreachable_peers().filter(|(_, reason)| !reason.code.is_tls_error());
         let (unreachable, reasons): (Vec<NodeId>, Vec<_>) = failed.unzip();
         let evidence = unreachable.iter().zip(&reasons);
-        let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.code()));
+        let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.code));
         let next = next.unwrap_or("Check that node's routing and firewall, and the firewall in front of the leader's port.");
 
         unreachable.contains(&leader).then(|| {
@@ -301,7 +301,7 @@ pub(super) fn recovery_instructions(view: &ClusterView<'_>) -> Vec<String> {
     let candidates = view
         .reports
         .iter()
-        .filter_map(|report| Some((report.status.id, report.recovery_params()?)));
+        .filter_map(|report| Some((report.status.id, report.recovery.as_ref()?)));
     // Between equally recent logs, prefer a node that is not a reader.
     let best = candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_reader(*node)));
     let Some((node, recovery)) = best else { return Vec::new() };
@@ -309,9 +309,7 @@ pub(super) fn recovery_instructions(view: &ClusterView<'_>) -> Vec<String> {
     // A survivor suggests no setting if it has moved, or has not noticed the quorum loss yet.
     let mut lines = Vec::new();
     for report in view.reports {
-        if report.recovery_params().is_none()
-            && report.status.last_log_index > Some(recovery.last.index)
-        {
+        if report.recovery.is_none() && report.status.last_log_index > Some(recovery.last.index) {
             lines.push(format!(
                 "node {} has a longer log than node {node}, but suggests no recovery setting. \
                  Check again before you choose a survivor",
@@ -332,8 +330,8 @@ fn link_failure(view: &ClusterView<'_>, from: &Report, to: &Report) -> Option<Er
     let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == to_id)?;
     let is_explained = view.lost_disks.contains_key(&from_id)
         || view.lost_disks.contains_key(&to_id)
-        || reason.code().is_tls_error();
-    (!is_explained && !to.heard.contains(&from_id)).then_some(reason.code())
+        || reason.code.is_tls_error();
+    (!is_explained && !to.heard.contains(&from_id)).then_some(reason.code)
 }
 
 /// Finds full and one-way partitions between the members that reported.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::{CodedError, ErrorCode, legacy_messages},
+    error::{CodedError, ErrorCode},
     status::cause::Cause,
 };
 
@@ -28,7 +28,6 @@ pub struct Finding {
 #[doc(alias = "unreachable")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
-// Released builds serialize the type under this name.
 #[serde(rename = "Silent")]
 pub struct UnreachableMember {
     /// The address that was tried.
@@ -41,12 +40,11 @@ pub struct UnreachableMember {
 }
 
 impl UnreachableMember {
-    pub(crate) fn new(addr: String, CodedError { fact: code, text }: CodedError) -> Self {
+    pub(crate) fn new(addr: String, CodedError { code, text, .. }: CodedError) -> Self {
         Self { addr, reason: text, fact: Some(code) }
     }
 
-    /// Returns the error code. Older builds send none, so it is then inferred from the message.
     pub(super) fn code(&self) -> ErrorCode {
-        self.fact.unwrap_or_else(|| legacy_messages::classify_rpc(&self.reason))
+        self.fact.unwrap_or(ErrorCode::Unknown)
     }
 }

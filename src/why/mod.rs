@@ -35,10 +35,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::shard_name,
-    error::{CodedError, ErrorCode, legacy_display::reword, legacy_messages::parse_recovery_hint},
+    error::{CodedError, ErrorCode},
     status::eventual::EventualStatus,
     types::{
-        ids::{ClusterId, NodeId},
+        ids::NodeId,
         text::{format_list, printable},
     },
 };
@@ -51,9 +51,6 @@ pub use crate::status::{
     report::{MemberWarning, Recovery, Report, SnapshotProgress, SnapshotSendFailure, StatsSample},
     tls::TlsStatus,
 };
-
-#[doc(hidden)]
-pub use crate::deprecated::why::*;
 
 /// A diagnosis of a cluster, and the data it is based on.
 ///
@@ -184,14 +181,6 @@ impl Why {
     fn tls_statuses(&self) -> impl Iterator<Item = (NodeId, &Option<TlsStatus>)> {
         let strong = self.reports.iter().map(|report| (report.status.id, &report.tls));
         strong.chain(self.replicas.iter().map(|replica| (replica.id, &replica.tls)))
-    }
-
-    /// Fills in the cluster ID, which older builds send only in their handshake.
-    pub(crate) fn with_cluster_id(mut self, cluster_id: ClusterId) -> Self {
-        for report in self.reports.iter_mut().filter(|report| report.cluster_id == 0) {
-            report.cluster_id = cluster_id;
-        }
-        self
     }
 
     /// Returns the ID of a cluster in eventual mode, once it has one.
@@ -328,10 +317,12 @@ pub(crate) fn unreachable_from_here(
     }
 
     // A member that has rejected the connection is reachable, so the network is not to blame.
-    let is_rejected = failures.iter().all(|(_, error)| {
-        error.code().is_permanent() || error.code() == ErrorCode::CertificateInvalid
-    });
-    let advice = if is_rejected {
+    let is_rejected = failures
+        .iter()
+        .all(|(_, error)| error.code.is_permanent() || error.code == ErrorCode::CertificateInvalid);
+    let advice = if failures.iter().any(|(_, error)| error.code == ErrorCode::OlderBuild) {
+        advice::UPGRADE_SIXBELLS
+    } else if is_rejected {
         "Compare the secret or certificates, and the cluster name, on this host and at that \
          address. Nodes reload changed files within seconds."
     } else {
@@ -366,19 +357,22 @@ impl fmt::Display for Why {
         if self.findings.is_empty() {
             return writeln!(f, "No problems found.");
         }
+        let recoveries = self.reports.iter().filter_map(|report| report.recovery.as_ref());
+        let settings: Vec<String> = recoveries.map(Recovery::setting).collect();
         for (number, finding) in (1..).zip(&self.findings) {
             let Finding { cause, summary, evidence, next } = finding;
             // A forced recovery can lose data, so the reader must see the safe next step first.
-            let (last_resort, evidence): (Vec<_>, Vec<_>) =
-                evidence.iter().partition(|line| parse_recovery_hint(line).is_some());
+            let (last_resort, evidence): (Vec<_>, Vec<_>) = evidence
+                .iter()
+                .partition(|line| settings.iter().any(|setting| line.contains(setting)));
 
             writeln!(f, "\n{number}. {}", printable(summary))?;
             for line in evidence {
-                writeln!(f, "   - {}", printable(&reword(line)))?;
+                writeln!(f, "   - {}", printable(line))?;
             }
             writeln!(f, "   Next: {}", printable(next))?;
             for line in last_resort {
-                writeln!(f, "   {}", printable(&view::capitalize(&reword(line))))?;
+                writeln!(f, "   {}", printable(&view::capitalize(line)))?;
             }
             writeln!(f, "   More: docs/runbook.md#{cause}")?;
         }

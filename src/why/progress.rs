@@ -57,7 +57,7 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
             evidence.push(format!("node {id} is the leader, so all writes wait for it"));
         }
 
-        if view.stopped.values().any(|reason| reason.code() == ErrorCode::Panicked) {
+        if view.stopped.values().any(|reason| reason.code == ErrorCode::Panicked) {
             return Some(finding(cause, summary, evidence, &advice_after_panic(id)));
         }
 

@@ -41,7 +41,7 @@ impl Roster {
             // Only the outdated membership may have led to these addresses.
             roster.unreachable.retain(|node, _| member(newest, *node).is_some());
             // A node that knows of its removal has stopped, which needs no advice.
-            if report.fault().is_none_or(|fault| fault.code() != ErrorCode::Removed) {
+            if report.fault().is_none_or(|fault| fault.code != ErrorCode::Removed) {
                 roster.findings.push(not_a_member(report, newest));
             }
         }

@@ -21,7 +21,7 @@ use super::{
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
-    error::{ErrorCode, legacy_messages},
+    error::ErrorCode,
     status::{
         cause::Cause,
         health::{DISK_STALL_TIMEOUT, LOW_DISK_BYTES},
@@ -114,7 +114,7 @@ pub(super) fn diagnose(
 fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
     let [report] = view.reports else { return None };
     let id = report.status.id;
-    let fault = view.stopped.get(&id).filter(|fault| fault.code() == ErrorCode::Removed)?;
+    let fault = view.stopped.get(&id).filter(|fault| fault.code == ErrorCode::Removed)?;
     let summary = format!("Node {id} was removed from the cluster.");
     Some(finding(
         Cause::NotAMember,
@@ -185,7 +185,7 @@ fn two_leaders(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Detects that so many voters have stopped with a diverged state that the rest are no majority.
 fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
     let has_diverged = |node: &NodeId| {
-        view.stopped.get(node).is_some_and(|fault| fault.code() == ErrorCode::Diverged)
+        view.stopped.get(node).is_some_and(|fault| fault.code == ErrorCode::Diverged)
     };
     let diverged: Vec<NodeId> = view.voters.iter().copied().filter(has_diverged).collect();
     if diverged.is_empty() || view.voters.len() - diverged.len() >= view.quorum_size() {
@@ -213,7 +213,7 @@ fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
 fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
         let replace = replacement_advice(view, *id);
-        let (cause, subject, next_step): (_, _, &str) = match fault.code() {
+        let (cause, subject, next_step): (_, _, &str) = match fault.code {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
@@ -310,7 +310,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
 
     let sees_disk_mismatch = |report: &&Report| {
-        report.unreachable_peers().any(|(_, reason)| reason.code() == ErrorCode::OtherDisk)
+        report.unreachable_peers().any(|(_, reason)| reason.code == ErrorCode::OtherDisk)
     };
     let ids: Vec<NodeId> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();
@@ -586,7 +586,7 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                  that disk, and replace node {node} if the disk is failing."
             );
             let code =
-                failure.fact.unwrap_or_else(|| legacy_messages::classify_fault(&failure.reason));
+                failure.fact.unwrap_or(ErrorCode::Unknown);
             let next_step = match code {
                 ErrorCode::DiskFull => {
                     "Free disk space on the receiving node: it needs twice the size of the \
@@ -651,8 +651,7 @@ fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
              voters (joint consensus)"
                 .into(),
         ],
-        "Start any members that are down. The leader then finishes the change by itself. If it runs \
-         an older sixbells build, retry the change.",
+        "Start any members that are down. The leader then finishes the change by itself.",
     )]
 }
 

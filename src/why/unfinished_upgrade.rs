@@ -15,7 +15,7 @@ const STALLED_AFTER_MS: u64 = 60_000;
 /// What one member reports about the application's versions.
 struct MemberVersion {
     id: u64,
-    running: Option<u32>,
+    running: u32,
     active: u32,
     up_ms: u64,
 }
@@ -23,7 +23,7 @@ struct MemberVersion {
 pub(super) fn from_reports(reports: &[Report]) -> Option<Finding> {
     let members = reports.iter().map(|Report { status, up_ms, .. }| MemberVersion {
         id: status.id,
-        running: status.running_release,
+        running: status.running_release.unwrap_or(status.release),
         active: status.release,
         up_ms: *up_ms,
     });
@@ -33,7 +33,7 @@ pub(super) fn from_reports(reports: &[Report]) -> Option<Finding> {
 pub(super) fn from_eventual(statuses: &[EventualStatus]) -> Option<Finding> {
     let members = statuses.iter().map(|status| MemberVersion {
         id: status.id,
-        running: status.running_release,
+        running: status.running_release.unwrap_or(status.release),
         active: status.release,
         up_ms: status.up_ms,
     });
@@ -41,21 +41,18 @@ pub(super) fn from_eventual(statuses: &[EventualStatus]) -> Option<Finding> {
 }
 
 fn diagnose(members: &[MemberVersion]) -> Option<Finding> {
-    let newest = members.iter().filter_map(|member| member.running).max()?;
+    let newest = members.iter().map(|member| member.running).max()?;
     let active = members.iter().map(|member| member.active).max()?;
     let (upgraded, stragglers): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| member.running == Some(newest));
+        members.iter().partition(|member| member.running == newest);
     let is_in_progress = upgraded.iter().any(|member| member.up_ms < STALLED_AFTER_MS);
     if active >= newest || stragglers.is_empty() || is_in_progress {
         return None;
     }
 
-    let evidence = members.iter().map(|MemberVersion { id, running, .. }| match running {
-        Some(version) => format!("node {id} runs version {version}"),
-        None => {
-            format!("node {id} runs an older sixbells build, which does not report its version")
-        }
-    });
+    let evidence = members
+        .iter()
+        .map(|MemberVersion { id, running, .. }| format!("node {id} runs version {running}"));
     let stragglers = format_nodes(&Vec::from_iter(stragglers.iter().map(|member| member.id)));
     Some(finding(
         Cause::ReleasesDiffer,

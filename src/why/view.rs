@@ -66,7 +66,7 @@ impl<'a> ClusterView<'a> {
         let rpc_errors =
             reports.iter().flat_map(Report::unreachable_peers).chain(collection_errors);
         // `OtherDisk` means that the node has a new disk ID.
-        let lost_disks = rpc_errors.filter(|(_, reason)| reason.code() == ErrorCode::OtherDisk);
+        let lost_disks = rpc_errors.filter(|(_, reason)| reason.code == ErrorCode::OtherDisk);
         let mut lost_disks: BTreeMap<_, _> =
             lost_disks.map(|(node, reason)| (node, reason.text)).collect();
         for report in reports {

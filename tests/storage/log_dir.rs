@@ -2,7 +2,7 @@
 //! engine.
 
 use std::{
-    fs,
+    assert_matches, fs,
     io::{BufRead, BufReader},
     path::Path,
     process::{Command, Stdio},
@@ -52,7 +52,7 @@ fn directory_is_locked_within_process() {
             scope.spawn(move || {
                 let dir = tempfile::tempdir().unwrap();
                 let log = open(engine, dir.path()).unwrap();
-                assert!(matches!(open(engine, dir.path()), Err(StartError::Locked(_))));
+                assert_matches!(open(engine, dir.path()), Err(StartError::Locked(_)));
                 drop(log);
                 open(engine, dir.path()).unwrap();
             });

@@ -36,7 +36,7 @@ pub(crate) fn open(engine: LogEngine, dir: &Path) -> Result<Arc<dyn LogStore>, S
 pub(crate) fn wait_durable(write: impl FnOnce(FlushCallback)) -> io::Result<()> {
     let (tx, rx) = mpsc::channel();
     write(Box::new(move |result| tx.send(result).unwrap()));
-    rx.recv_timeout(Duration::from_secs(60)).expect("the write's callback was never called")
+    rx.recv_timeout(Duration::from_mins(1)).expect("the write's callback was never called")
 }
 
 /// Returns a generator seeded from `SIXBELLS_SEED`, or else from `fallback`. Prints a replay

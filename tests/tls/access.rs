@@ -166,7 +166,7 @@ async fn new_position_needs_a_grant_or_an_operator() {
         tokio::join!(start(2), async {
             with_retries(async || match client.status_of(&addrs[2]).await? {
                 status if status.warnings.iter().any(|text| text.contains(&advice)) => Ok(()),
-                status => Err(Error::Unavailable(status.to_string())),
+                status => Err(Error::Unavailable(status.to_string().into())),
             })
             .await;
             assert_eq!(founder.status().voters.len(), 2);
@@ -232,7 +232,7 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
 #[tokio::test]
 async fn a_read_only_client_does_not_advance_the_clock() {
     let secret = Secret::generate();
-    let config = Config { clock_ahead_max: Duration::from_secs(3_600), ..Config::default() };
+    let config = Config { clock_ahead_max: Duration::from_hours(1), ..Config::default() };
     let cluster = TcpCluster::<Ledger>::with_config(1, config);
     let node = cluster.builder(1).secret(secret.clone()).start_eventual().await.unwrap();
     with_retries(async || node.handle().write_once("first", Command::Add(1, 1)).await).await;

@@ -1,6 +1,6 @@
 //! Tests TLS and authentication with a cluster secret, over TCP.
 
-use std::{io::Write, net::TcpStream, time::Duration};
+use std::{assert_matches, io::Write, net::TcpStream, time::Duration};
 
 use sixbells::{
     AdminClient, Builder, Client, ClientConfig, Config, Error, Mode, Refusal, Rights, Secret, Tls,
@@ -44,10 +44,7 @@ async fn access_requires_secret_and_matching_rights() {
     let reader = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || reader.read(1).await).await, 5);
     let error = reader.write(Command::Add(1, 1)).await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Refused(reason) if reason.contains("may only read")),
-        "{error}"
-    );
+    assert_matches!(&error, Error::Refused(reason) if reason.text.contains("may only read"));
     assert_eq!(error.refusal(), Some(Refusal::Forbidden));
 
     let copy = cluster.path("copy");
@@ -63,7 +60,7 @@ async fn access_requires_secret_and_matching_rights() {
 
     // Retrying cannot fix a wrong secret, so the client fails without waiting for its deadline.
     let long_deadline =
-        ClientConfig { deadline: Duration::from_secs(3_600), ..ClientConfig::default() };
+        ClientConfig { deadline: Duration::from_hours(1), ..ClientConfig::default() };
     let unauthenticated =
         Client::<Ledger>::connect_tls(cluster.addrs.clone(), long_deadline, Secret::generate());
     let error = unauthenticated.await.unwrap().write(Command::Add(1, 1)).await.unwrap_err();
@@ -156,7 +153,7 @@ async fn truncated_secret_file_is_reported_until_fixed() {
         let why = node.why().await;
         match why.findings.first().map(|finding| finding.cause) {
             cause if cause == expected => Ok(()),
-            _ => Err(Error::Unavailable(why.to_string())),
+            _ => Err(Error::Unavailable(why.to_string().into())),
         }
     };
     with_retries(async || check_cause(None).await).await;

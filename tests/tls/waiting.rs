@@ -51,7 +51,7 @@ async fn follower_relays_the_waits_of_a_writer() {
 
     let take = async |id: u64| {
         let key = id.to_string();
-        with_retries(async || jobs.take().wait(Duration::from_secs(600)).once(key.clone()).await)
+        with_retries(async || jobs.take().wait(Duration::from_mins(10)).once(key.clone()).await)
             .await
     };
     let put = async {

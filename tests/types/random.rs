@@ -52,7 +52,7 @@ impl Mistakes {
         time + TimeDelta::days(30)
     }
     pub fn delay(&self, time: SystemTime) -> SystemTime {
-        time + Duration::from_secs(60)
+        time + Duration::from_mins(1)
     }
 }
 

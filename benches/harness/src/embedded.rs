@@ -22,7 +22,7 @@ const COMMAND_PREFIX: &str = "load ";
 const REPLY_PREFIX: &str = "loaded ";
 
 /// How long a node may take to reply after its load should have ended.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A system whose node processes pass the lines of their stdin to [`handle_load_command`].
 pub trait Embedded: System {

@@ -178,13 +178,14 @@ async fn handle_admin_command<V: Value>(
     command: &[&str],
 ) -> Result<(), Error> {
     let id = |text: &str| {
-        text.parse().map_err(|error| Error::Refused(format!("invalid node ID {text:?}: {error}")))
+        text.parse()
+            .map_err(|error| Error::Refused(format!("invalid node ID {text:?}: {error}").into()))
     };
     match *command {
         ["snapshot"] => node.snapshot().await,
         ["transfer", to] => node.transfer_leadership(id(to)?).await,
         ["add", node_id, addr] => node.add(id(node_id)?, addr).await,
-        _ => Err(Error::Refused(format!("unknown command: {command:?}"))),
+        _ => Err(Error::Refused(format!("unknown command: {command:?}").into())),
     }
 }
 

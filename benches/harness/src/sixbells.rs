@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The timeout for a control command. It exceeds the timeout of a snapshot transfer.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The interval between status requests while waiting for a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -55,7 +55,7 @@ const NODES: usize = 3;
 const CALL_MAX: Duration = Duration::from_secs(20);
 
 /// The timeout for electing a leader or catching up. A successful recovery takes only seconds.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_mins(1);
 
 const ASK_EVERY: Duration = Duration::from_millis(20);
 

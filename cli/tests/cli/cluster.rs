@@ -88,7 +88,7 @@ impl Cluster {
 }
 
 pub(crate) async fn eventually(condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out");
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -19,7 +19,7 @@ async fn replacement_can_keep_the_id_of_the_lost_member_in_eventual_mode() {
     // The request is refused for as long as node 3 counts as running.
     let admin = AdminClient::connect([&cluster.addrs[&1]], "").unwrap();
     let replace = async || admin.replace(3, 3, &cluster.addrs[&3]).await.is_ok();
-    let replaced = tokio::time::timeout(Duration::from_secs(60), eventually(replace)).await;
+    let replaced = tokio::time::timeout(Duration::from_mins(1), eventually(replace)).await;
 
     replaced.expect("the replacement ends");
     assert_eq!(nodes[0].status().members, cluster.addrs);

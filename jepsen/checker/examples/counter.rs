@@ -100,12 +100,14 @@ fn main() {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn racy_counter_fails_and_atomic_counter_passes() {
         let (_, verdict) = first_failing_round(ROUNDS_MAX, racy_increment).unwrap();
-        assert!(matches!(verdict, Verdict::Violation { .. }), "{verdict}");
+        assert_matches!(verdict, Verdict::Violation { .. });
         assert_eq!(first_failing_round(20, atomic_increment), None);
     }
 }

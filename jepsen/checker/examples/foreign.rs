@@ -57,7 +57,7 @@ fn check_history(
 ) -> Result<Verdict, Box<dyn Error>> {
     let history = History::parse(name, text, Format::Edn)?;
     let (clock, operations) = history.operations()?;
-    let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+    let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
     let verdict = check_operations(&mut model, &operations, clock, &[], &mut budget);
     // If the model cannot parse an operation, report its line number.
     Ok(verdict.map_err(|error| history.error_at(error.index, error.reason))?)

@@ -184,7 +184,7 @@ impl Budget {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn is_expired(budget: &Budget) -> bool {
         budget.check_deadline().is_err()

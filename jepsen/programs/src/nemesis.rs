@@ -202,6 +202,8 @@ impl Nemesis {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rand::SeedableRng;
 
     use super::*;
@@ -211,10 +213,10 @@ mod tests {
     fn first_partition_starts_immediately() {
         let first = |seed, kinds| Nemesis::new(SmallRng::seed_from_u64(seed), kinds, 10).poll(0, 5);
         for seed in 0..8 {
-            assert!(matches!(
+            assert_matches!(
                 first(seed, vec![Fault::Partition, Fault::Kill]),
                 Some(NemesisStep::Partition(..))
-            ));
+            );
         }
         assert_eq!(first(1, vec![Fault::Kill]), None);
     }
@@ -240,7 +242,7 @@ mod tests {
     fn first_kill_stops_every_node_and_the_second_only_one() {
         let steps = first_two_rounds(1, &[Fault::Kill], 3);
         assert_eq!(steps[0], NemesisStep::Kill(vec![0, 1, 2]));
-        assert!(matches!(&steps[1], NemesisStep::Kill(nodes) if nodes.len() == 1), "{steps:?}");
+        assert_matches!(&steps[1], NemesisStep::Kill(nodes) if nodes.len() == 1, "{steps:?}");
     }
 
     #[test]

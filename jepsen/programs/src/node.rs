@@ -333,7 +333,7 @@ mod tests {
     fn wait_until(mut condition: impl FnMut() -> bool) {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+            assert!(started.elapsed() < Duration::from_mins(1), "timed out");
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -415,7 +415,7 @@ fn nodes_exit_when_tester_is_killed() {
     let wait_until = |condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+            assert!(started.elapsed() < Duration::from_mins(1), "timed out");
             std::thread::sleep(Duration::from_millis(5));
         }
     };

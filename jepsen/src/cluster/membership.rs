@@ -22,7 +22,7 @@ const ID_STRIDE: u64 = 10;
 const IDS_MAX: u64 = 1_000;
 
 /// The timeout for an admin operation, including retries. No other fault is active meanwhile.
-const ADMIN_OP_TIMEOUT: Duration = Duration::from_secs(60);
+const ADMIN_OP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the machine that runs node `id`.
 pub(crate) fn machine_of(id: u64) -> u64 {

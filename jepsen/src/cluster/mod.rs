@@ -41,7 +41,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use sixbells::{
-    AdminClient, Client, ClientConfig, EventualStatus, LogEngine, Mode, Role, Status, Trace, Why,
+    AdminClient, Client, ClientConfig, EventualStatus, LogEngine, Mode, Role, Status, Why,
+    trace::Trace,
 };
 use tokio::process::Command as Spawn;
 use tokio::sync::Mutex;

@@ -43,7 +43,7 @@ impl ClientStats {
 
 /// The time and memory limits of one linearizability search.
 pub(super) fn check_budget() -> Budget {
-    Budget::new(Duration::from_secs(60), 512 << 20)
+    Budget::new(Duration::from_mins(1), 512 << 20)
 }
 
 /// The nearest-rank percentile, or zero if `sorted` is empty.

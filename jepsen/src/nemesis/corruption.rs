@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// How long a node may take to serve reads or report an error.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The maximum length of a copied range: larger than a torn write, and smaller than a file.
 const RANGE_MAX: usize = 4 << 10;
@@ -392,6 +392,8 @@ pub(crate) fn judge(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn recovered(term: u64, order: &[u64]) -> RecoveredState {
@@ -408,12 +410,12 @@ mod tests {
         for wrong in
             [recovered(2, &[1, 2]), recovered(2, &[1, 3, 2, 4]), recovered(1, &[1, 2, 3, 4])]
         {
-            assert!(matches!(outcome(wrong.clone()), Outcome::Wrong(_)), "{wrong:?}");
+            assert_matches!(outcome(wrong.clone()), Outcome::Wrong(_), "{wrong:?}");
         }
         let refused =
             |text: &str| judge(&Err(anyhow::Error::msg(text.to_owned())), &intact, &[], dir);
         assert_eq!(refused("/data/identity: its checksum does not fit"), Outcome::Refused);
-        assert!(matches!(refused("its checksum does not fit"), Outcome::Wrong(_)));
+        assert_matches!(refused("its checksum does not fit"), Outcome::Wrong(_));
     }
 
     #[test]

@@ -284,11 +284,13 @@ async fn wait_for_mode(control: &mut watch::Receiver<Mode>, predicate: impl Fn(M
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::time::timeout;
 
     use super::*;
 
-    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_mins(1);
     const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
     /// Starts an echo server.
@@ -396,6 +398,6 @@ mod tests {
         drop(proxy);
         let mut byte = [0];
         let end = timeout(TEST_TIMEOUT, stream.read(&mut byte)).await.unwrap();
-        assert!(matches!(end, Ok(0) | Err(_)));
+        assert_matches!(end, Ok(0) | Err(_));
     }
 }

@@ -468,7 +468,7 @@ fn draw_plan(seed: u64, constraints: &PlanConstraints) -> Plan {
         // This fault needs a running node, so it precedes the random faults.
         _ => (
             Duration::from_millis(190).min(plan.active / 2),
-            Fault::WrongDate(FaultTarget::Follower(seed), Duration::from_secs(60)),
+            Fault::WrongDate(FaultTarget::Follower(seed), Duration::from_mins(1)),
         ),
     };
     plan.steps.push(Step { at, lasting: plan.active / 5, fault });

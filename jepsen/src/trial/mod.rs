@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use sixbells::runtime::TokioRuntime;
-use sixbells::{Client, Mode, Trace};
+use sixbells::{Client, Mode, trace::Trace};
 use sixbells_checker::faults::{self, FaultInterval};
 use sixbells_checker::nodes;
 use tokio::sync::watch;
@@ -57,14 +57,14 @@ use crate::{
 };
 
 /// How long a new cluster may take to start serving. This allows for a heavily loaded machine.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
 /// The pause before the load starts, which keeps start-up elections out of the history.
 const WARMUP_MAX: Duration = Duration::from_secs(2);
 /// How long a cluster may take to serve again once all faults are healed. A failover takes about a
 /// second; a follower may have to fetch a snapshot.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time and memory limits of the checkers.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_mins(2);
 const CHECK_BYTES_MAX: usize = 1 << 30;
 /// How much of a dead node's log a report shows.
 const TAIL_LINES: usize = 12;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use sixbells::Trace;
+use sixbells::trace::Trace;
 
 use crate::{
     cluster::Cluster,

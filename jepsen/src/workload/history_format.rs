@@ -181,7 +181,7 @@ mod tests {
         file::write(&mut text, &events, Format::Edn).unwrap();
         let history = History::from_bytes("history.edn", &text, Format::Auto).unwrap();
         let (_, operations) = history.operations().unwrap();
-        let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+        let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
         let verdict =
             check_operations(&mut model, &operations, Clock::Positions, &[], &mut budget).unwrap();
         matches!(verdict, Verdict::Linearizable { .. })

@@ -105,6 +105,8 @@ pub(super) fn unexpected_reply(reply: &Reply) -> Completion {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Recording an unknown outcome as `fail` causes false violations, and recording a definite
@@ -112,9 +114,9 @@ mod tests {
     #[test]
     fn only_a_definite_error_is_a_failure() {
         let definite = sixbells::Error::NotLeader { leader: None };
-        assert!(matches!(failed(&definite), Completion::Fail(_)));
-        let unknown = sixbells::Error::Unknown("timed out".to_owned());
-        assert!(matches!(failed(&unknown), Completion::Info(_)));
-        assert!(matches!(failed(&sixbells::Error::SessionExpired), Completion::Info(_)));
+        assert_matches!(failed(&definite), Completion::Fail(_));
+        let unknown = sixbells::Error::Unknown("timed out".into());
+        assert_matches!(failed(&unknown), Completion::Info(_));
+        assert_matches!(failed(&sixbells::Error::SessionExpired), Completion::Info(_));
     }
 }

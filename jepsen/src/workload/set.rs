@@ -82,21 +82,23 @@ fn action(invocation: Invocation) -> Action {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn translates_requests_and_replies() {
         let elements = Elements(SetWorkload::new(1, 2));
         let add = action(Invocation { f: "add", key: None, argument: 5.into() });
-        assert!(matches!(add.request, Request::Write(Command::Add(5))));
+        assert_matches!(add.request, Request::Write(Command::Add(5)));
         let done = elements.completion(&add, &Reply::Response(Response::Done));
         assert_eq!(done, Completion::Ok(5.into()));
         let read = action(SetWorkload::final_read());
-        assert!(matches!(read.request, Request::Read(Query::Set)));
+        assert_matches!(read.request, Request::Read(Query::Set));
         let seen = elements.completion(&read, &Reply::Answer(Answer::Set(vec![1, 2])));
         assert_eq!(seen, Completion::Ok(Value::Set([1, 2].map(Value::Int).into())));
         let unexpected = elements.completion(&add, &Reply::Answer(Answer::Set(Vec::new())));
-        assert!(matches!(unexpected, Completion::Info(_)));
+        assert_matches!(unexpected, Completion::Info(_));
     }
 
     #[test]

@@ -145,7 +145,7 @@ mod tests {
         let typed = [typed(1, write(first)), typed(2, write(second)), typed(3, read)];
         let evidence =
             Evidence { clock: Clock::Nanoseconds, operations: &[], typed: &typed, order: &[2, 1] };
-        let mut budget = Budget::new(Duration::from_secs(60), usize::MAX);
+        let mut budget = Budget::new(Duration::from_mins(1), usize::MAX);
         check_linearizable(&evidence, &mut budget).word()
     }
 

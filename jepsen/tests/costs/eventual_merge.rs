@@ -75,7 +75,7 @@ fn assert_merge_cost(backlog: u64, bytes_per_second: Option<NonZeroU32>) {
         network.heal();
         if let Some(rate) = bytes_per_second {
             let links = [Link { from: 1, to: 2 }, Link { from: 2, to: 1 }];
-            network.limit_bandwidth(&links, rate, world::now() + Duration::from_secs(600));
+            network.limit_bandwidth(&links, rate, world::now() + Duration::from_mins(10));
         }
         time_until(|| SITES.iter().all(|id| status(*id).tentative == 0)).await;
         let applies = SITES.map(|id| status(id).applies);

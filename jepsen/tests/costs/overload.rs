@@ -4,7 +4,9 @@
 //! Most of the load is open-loop: writes start on schedule, however slowly the cluster responds. Every
 //! test runs without `catch_panics`, and with it.
 
-use std::{cell::Cell, collections::BTreeMap, ops::Range, pin::pin, time::Duration};
+use std::{
+    assert_matches, cell::Cell, collections::BTreeMap, ops::Range, pin::pin, time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all, select};
@@ -184,7 +186,7 @@ async fn assert_survives(
     assert!(99 * count("unknown") <= count("rejected"), "{counts:?}");
 
     for Sample { span, result } in recovered {
-        assert!(matches!(result, Some(Ok(_))), "no recovery: {result:?}");
+        assert_matches!(result, Some(Ok(_)), "no recovery: {result:?}");
         assert!(span.end - span.start <= ms(250), "no recovery: {span:?}");
     }
     assert_eq!(testbed.term(), term);
@@ -358,7 +360,7 @@ fn burst_on_one_connection_leaves_no_outcome_unknown() {
 
         assert!(results.iter().flatten().count() >= 50);
         for error in results.iter().filter_map(|result| result.as_ref().err()) {
-            assert!(matches!(error, Error::Overloaded(_)), "{error}");
+            assert_matches!(error, Error::Overloaded(_));
         }
     });
 }
@@ -384,7 +386,7 @@ fn slow_command_and_election_below_capacity_fail_no_write() {
         let (samples, ()) = join(SINGLE.offer(&callers, 32, ms(9_000)), faults).await;
 
         for Sample { span, result } in samples.await {
-            assert!(matches!(result, Some(Ok(_))), "{span:?}: {result:?}");
+            assert_matches!(result, Some(Ok(_)), "{span:?}: {result:?}");
         }
     });
 }
@@ -397,7 +399,7 @@ fn leader_that_alone_is_slow_hands_over_before_writes_fail() {
         set_costs([1, 2, 3].map(|node| if node == leader { ms(25) } else { Duration::ZERO }));
 
         for Sample { span, result } in SINGLE.offer(&callers, 80, ms(6_000)).await.await {
-            assert!(matches!(result, Some(Ok(_))), "{span:?}: {result:?}");
+            assert_matches!(result, Some(Ok(_)), "{span:?}: {result:?}");
         }
         assert_ne!(testbed.roles()[0], leader);
     });

@@ -17,7 +17,7 @@ use crate::{
     testbed::{Request, Setup, Testbed, run_on, simulate, time_until},
 };
 
-const FOREVER: Duration = Duration::from_secs(3_600);
+const FOREVER: Duration = Duration::from_hours(1);
 
 async fn transfer(testbed: &Testbed, from: Host, to: Host) -> Result<(), Error> {
     let node = testbed.node(from);

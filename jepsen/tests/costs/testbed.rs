@@ -193,7 +193,7 @@ pub(crate) fn run_on<T: 'static>(
 pub(crate) async fn time_until(condition: impl Fn() -> bool) -> Duration {
     let started = world::now();
     while !condition() {
-        assert!(world::now() - started < Duration::from_secs(60), "the condition never held");
+        assert!(world::now() - started < Duration::from_mins(1), "the condition never held");
         SimRuntime::sleep(Duration::from_millis(5)).await;
     }
     world::now() - started

@@ -1,6 +1,6 @@
 //! `cargo jepsen contrast`: the scripted partition, random schedules, and the manual's figures.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{assert_matches, fs, path::Path, process::Command, time::Duration};
 
 use sixbells::{Config, Mode};
 use sixbells_checker::Verdict;
@@ -192,7 +192,7 @@ fn commuting_commands_avoid_revocations_but_are_not_linearizable() {
     assert!(counter.contains("replay: cargo jepsen contrast --workload counter"), "{counter}");
     let set = setting(Workload::Set, 3, 4).run().eventual;
     assert!(set.revoked.is_empty());
-    assert!(matches!(set.linearizable, Verdict::Invalid { .. }));
+    assert_matches!(set.linearizable, Verdict::Invalid { .. });
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_run_that_shows_no_difference_does_not_pass() {
     contrast.eventual.linearizable = Verdict::Valid { operations: 9, partitions: 1 };
     assert_eq!(contrast.outcome(), Finding::Weak);
     contrast.eventual.promises = Err("durability: planted".to_owned());
-    assert!(matches!(contrast.outcome(), Finding::Broken(Mode::Eventual, _)));
+    assert_matches!(contrast.outcome(), Finding::Broken(Mode::Eventual, _));
 }
 
 #[test]

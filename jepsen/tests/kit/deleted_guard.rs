@@ -148,7 +148,7 @@ impl Operator {
         request: impl AsyncFn(&Member) -> Result<T, Error> + 'static,
     ) -> T {
         let node = self.members[&id].clone();
-        let deadline = world::now() + Duration::from_secs(60);
+        let deadline = world::now() + Duration::from_mins(1);
         let result = run_on(id, async move {
             loop {
                 let result = request(&node).await;

@@ -60,7 +60,7 @@ impl Shop {
         Ok(Some(()))
     }
     pub fn remind(&mut self, delay: Duration, at: &At) {
-        self.alarm = Some(at.time() + delay + Duration::from_secs(600));
+        self.alarm = Some(at.time() + delay + Duration::from_mins(10));
     }
     pub fn rate(&mut self, stars: f64) {
         assert!(!stars.is_nan());

@@ -88,7 +88,7 @@ impl Site {
         Some(serde_json::Value::Null)
     }
     pub fn subscribe(&mut self, at: &At) {
-        self.deadline.get_or_insert(at.time() + Duration::from_secs(30 * 86_400));
+        self.deadline.get_or_insert(at.time() + Duration::from_hours(720));
         self.is_subscribed = true;
     }
     pub fn remind(&mut self, at: &At) {

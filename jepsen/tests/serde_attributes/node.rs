@@ -50,7 +50,7 @@ pub(crate) fn builder<S: StateMachine>(dir: &Path) -> Builder<S> {
     let config = Config {
         heartbeat,
         election_timeout: 3 * heartbeat..6 * heartbeat,
-        request_timeout: Duration::from_secs(300),
+        request_timeout: Duration::from_mins(5),
         snapshot_entries: 16,
         ..Config::default()
     };

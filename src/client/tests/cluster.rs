@@ -90,7 +90,7 @@ async fn log_does_not_pin_receive_buffer() {
     let client = network.client::<TokioRuntime>("client", "sixbells");
     let to = Peer { addr: "n1".into(), node: None, disk: None };
     let request = Message { kind: Kind::Propose, request: 1, body };
-    let reply = client.call(&to, Lane::Client, request, ms(5_000)).await.unwrap();
+    let reply = client.call(0, &to, Lane::Client, request, ms(5_000)).await.unwrap();
     let outcome: Outcome = rpc::read_reply(&reply).unwrap();
     assert_eq!(outcome.into_response().unwrap(), codec::encode(&1_u64));
     assert!(buffer.is_unique(), "the node still references the receive buffer");

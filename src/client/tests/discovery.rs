@@ -1,6 +1,8 @@
 //! Tests that the client neither loses its cluster nor writes to the wrong one when members are
 //! replaced, a second cluster appears, or the cluster is restored from a backup.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 
 use super::*;
@@ -104,7 +106,7 @@ async fn addresses_of_two_clusters_are_rejected() {
     let client = net.fresh_client();
     for result in [client.write(1).await, client.write_once("k", 1).await, client.read(()).await] {
         let result = result.unwrap_err();
-        assert!(matches!(result, Error::Refused(_)), "{result}");
+        assert_matches!(result, Error::Refused(_));
         assert!(
             result.to_string().contains("a is in cluster 0000000000000007, b is in"),
             "{result}"
@@ -240,7 +242,7 @@ async fn indefinite_write_is_not_resent_to_another_cluster() {
         TokioRuntime::sleep(ms(500)).await;
         net.form_cluster(8, &["a", "b", "c"]);
     });
-    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unknown(_)));
     assert_eq!(net.proposals().len(), 3, "it was sent once");
     assert_eq!(client.write(1).await, Ok(2));
 }
@@ -254,10 +256,7 @@ async fn failed_backup_reports_cause() {
         .backup(dir.path().join("b"), |_, _| ())
         .await;
     let result = result.unwrap_err();
-    assert!(
-        matches!(&result, Error::Unavailable(reason) if reason.contains("scripted")),
-        "{result}"
-    );
+    assert_matches!(&result, Error::Unavailable(reason) if reason.text.contains("scripted"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,12 +20,12 @@ use crate::{
         test_machine::Sum,
     },
     encoding::{codec, payload::Encoding},
-    error::{Error, StartError, legacy_messages::TOO_MANY_CONNECTIONS},
+    error::{Error, ErrorCode, StartError},
     machine::erased::TypedMachine,
     runtime::{AsyncRuntime, BoxFuture, Instant, TokioRuntime, sync::Mutex},
     status::strong::{Role, Status},
     transport::{
-        CallError, Kind, Lane, Message, Peer, Service, Transport, cluster_ids_compatible, rpc,
+        Kind, Lane, Message, Peer, RpcError, Service, Transport, cluster_ids_compatible, rpc,
         versioned,
     },
 };
@@ -202,12 +202,17 @@ impl fmt::Debug for MockNetwork {
 impl Transport for MockNetwork {
     fn call<'a>(
         &'a self,
+        cluster: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
         assert_eq!(lane, Lane::Client);
+        if !cluster_ids_compatible(cluster, self.cluster_of(to)) {
+            let reason = ErrorCode::OtherCluster.with_message("it belongs to another cluster");
+            return Box::pin(async { Err(RpcError::not_sent(to, reason)) });
+        }
         // The scripts treat a forwarded command like a direct one.
         let request = match (request.kind, codec::decode(&request.body)) {
             (Kind::Admin, Ok(rpc::AdminRequest::Forward { proposal })) => {
@@ -254,7 +259,7 @@ impl Transport for MockNetwork {
             };
             (action, reply)
         };
-        let (to, reason) = (to.to_string(), "scripted".to_owned());
+        let reason = "scripted";
         Box::pin(async move {
             match (action, reply) {
                 (
@@ -268,41 +273,25 @@ impl Transport for MockNetwork {
                     TokioRuntime::sleep(time).await;
                     Ok(reply)
                 }
-                (MockAction::NotSent, _) => Err(CallError::NotSent { to, reason }),
-                (MockAction::Full, _) => {
-                    let reason = format!("refused: node 1 {TOO_MANY_CONNECTIONS}");
-                    Err(CallError::NotSent { to, reason })
-                }
-                (MockAction::LoseReply, _) => Err(CallError::Lost { to, reason }),
+                (MockAction::NotSent, _) => Err(RpcError::not_sent(to, reason.into())),
+                (MockAction::Full, _) => Err(RpcError::not_sent(
+                    to,
+                    ErrorCode::Full.with_message("too many connections"),
+                )),
+                (MockAction::LoseReply, _) => Err(RpcError::lost(to, reason)),
                 _ => {
                     TokioRuntime::sleep(timeout).await;
-                    Err(CallError::Lost { to, reason })
+                    Err(RpcError::lost(to, reason))
                 }
             }
         })
-    }
-
-    fn call_within<'a>(
-        &'a self,
-        cluster: u64,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        if cluster_ids_compatible(cluster, self.cluster_of(to)) {
-            return self.call(to, lane, request, timeout);
-        }
-        let (to, reason) =
-            (to.to_string(), "it belongs to another cluster of the same name".to_owned());
-        Box::pin(async { Err(CallError::NotSent { to, reason }) })
     }
 
     fn cluster_of(&self, node: &Peer) -> u64 {
         self.inner.lock().nodes.get(&node.addr).map_or(0, |(cluster, _)| *cluster)
     }
 
-    fn reads_from(&self, _node: &Peer) -> u64 {
+    fn recv_progress(&self, _node: &Peer) -> u64 {
         self.elapsed().min(self.inner.lock().receiving_until).as_millis().try_into().unwrap()
     }
 

@@ -1,6 +1,8 @@
 //! Tests failover, backoff and timeouts: the client must find a healthy node quickly, without
 //! overloading an unhealthy one.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 
 use super::*;
@@ -134,7 +136,7 @@ async fn attempts_carry_remaining_deadline() {
         backoff_cap: backoff,
         ..ClientConfig::default()
     });
-    assert!(matches!(client.read(()).await, Err(Error::Unknown(_))));
+    assert_matches!(client.read(()).await, Err(Error::Unknown(_)));
     assert!(net.elapsed() <= deadline, "{:?}", net.elapsed());
     let sent = net.sent();
     for sent in &sent {
@@ -204,7 +206,7 @@ async fn local_reads_stay_with_the_first_node() {
     assert_eq!(net.destinations_since(3), ["a"]);
     TokioRuntime::sleep(ms(200)).await;
     let result = client.read_local(()).await;
-    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unknown(_)));
     assert_eq!(net.destinations_since(4), ["a", "b"]);
 }
 
@@ -327,10 +329,7 @@ async fn leader_at_connection_limit_fails_fast() {
         |sent| if sent.to == "b" { MockAction::Full } else { redirect_to(2, "b") },
     );
     let error = net.client().write(5).await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Overloaded(reason) if reason.contains(TOO_MANY_CONNECTIONS)),
-        "{error:?}"
-    );
+    assert_matches!(&error, Error::Overloaded(reason) if reason.code == ErrorCode::Full);
     assert!(net.elapsed() < ms(100), "{:?}", net.elapsed());
 }
 

@@ -1,7 +1,7 @@
 //! Tests exactly-once writes: a retry never applies a command twice, and an error is definite only
 //! if the command was not executed.
 
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
 use futures_util::future::join_all;
 
@@ -56,7 +56,7 @@ async fn keyed_write_applies_once_without_session() {
     assert_eq!(client.write_once("order-17", 5).await, Ok(5));
     assert_eq!(client.read(()).await, Ok(5));
     assert!(net.sent().iter().all(|sent| !sent.opens_session && sent.sequence.is_none()));
-    assert!(matches!(client.write_once([0; 257], 1).await, Err(Error::TooLarge(_))));
+    assert_matches!(client.write_once([0; 257], 1).await, Err(Error::TooLarge(_)));
 }
 
 /// The first attempt is executed, its response is lost, and the session is evicted. Retrying in a
@@ -89,7 +89,7 @@ async fn rejection_after_lost_attempt_is_indefinite() {
     });
     let client = net.client();
     let error = client.write(5).await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(_)), "{error:?}");
+    assert_matches!(error, Error::Unknown(_));
     assert_eq!(net.sent().len(), 3, "a rejection is not retried");
     assert_eq!(client.write(6).await, Err(rejection()), "a rejection alone is definite");
 }
@@ -140,7 +140,7 @@ async fn lost_request_is_unknown_and_unsent_is_definite() {
         _ => MockAction::NotSent,
     };
     let error = MockNetwork::new(lost_once).client().write(1).await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(_)), "{error:?}");
+    assert_matches!(error, Error::Unknown(_));
 
     let all_down = MockNetwork::new(|_| MockAction::NotSent);
     for error in [
@@ -150,7 +150,7 @@ async fn lost_request_is_unknown_and_unsent_is_definite() {
         all_down.client().read_local(()).await.unwrap_err(),
     ] {
         assert!(error.is_definite() && error.to_string().contains("scripted"), "{error:?}");
-        assert!(matches!(error, Error::Unavailable(_)), "no limit was reached: {error:?}");
+        assert_matches!(error, Error::Unavailable(_), "no limit was reached: {error:?}");
     }
 }
 
@@ -241,12 +241,12 @@ async fn exceeding_limits_fails_fast() {
     let third = async {
         TokioRuntime::sleep(ms(10)).await;
         let (started, result) = (net.elapsed(), client.read(()).await);
-        assert!(matches!(result, Err(Error::Overloaded(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Overloaded(_)));
         assert_eq!(net.elapsed(), started);
     };
     tokio::join!(client.write_once("a", 1), client.read(()), third).2;
     let small = ClientConfig { command_bytes_max: 7, ..ClientConfig::default() };
     let before = net.sent().len();
-    assert!(matches!(net.client_with(small).write(1).await, Err(Error::TooLarge(_))));
+    assert_matches!(net.client_with(small).write(1).await, Err(Error::TooLarge(_)));
     assert_eq!(net.sent().len(), before, "nothing was sent");
 }

@@ -35,10 +35,7 @@ impl Replicator {
     /// Returns the last error if it means that this node or the peer denies the other access.
     pub(crate) fn access_denied_error(&self) -> Option<CodedError> {
         let last_error = self.last_error.lock();
-        last_error
-            .as_ref()
-            .map(Error::to_coded)
-            .filter(|reason| reason.code() == ErrorCode::ShutOut)
+        last_error.as_ref().map(Error::to_coded).filter(|reason| reason.code == ErrorCode::ShutOut)
     }
 
     pub(crate) fn set_last_error(&self, error: Option<Error>) {

@@ -87,9 +87,8 @@ impl RelayTransport {
         timeout: Duration,
     ) -> Result<Message, RpcError> {
         let target = request.target();
-        let call = |to, message| {
-            self.direct.call_explained(ANY_CLUSTER_ID, to, Lane::Control, message, timeout)
-        };
+        let call =
+            |to, message| self.direct.call(ANY_CLUSTER_ID, to, Lane::Control, message, timeout);
         let Some(relay) = relay else { return call(&target, request.into_inner()).await };
         let failed = |reason| RpcError::lost(&target, format!("relaying by {relay}: {reason}"));
         let reply = call(relay, request.to_message()).await;
@@ -118,6 +117,6 @@ impl Wrapper for RelayTransport {
         {
             return Box::pin(async move { self.send(wrapped, Some(&relay), timeout).await });
         }
-        self.direct.call_explained(cluster, to, lane, request, timeout)
+        self.direct.call(cluster, to, lane, request, timeout)
     }
 }

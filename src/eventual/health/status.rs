@@ -49,7 +49,7 @@ impl EventualStatus {
             clock_ahead_ms: protocol.ahead_of_median_ms(wall_ms),
             waits_for: protocol.peer_pending_initial_sync(),
             fault: fault.map(ToString::to_string),
-            fault_fact: fault.map(|fault| fault.code()),
+            fault_fact: fault.map(|fault| fault.code),
             encoding: protocol.cluster_version().map(|version| version.encoding),
             release: tentative_log.current().applier.effective_app_version(),
             members: BTreeMap::new(),
@@ -80,7 +80,7 @@ impl EventualStatus {
         warnings: impl Iterator<Item = CodedError>,
     ) -> Self {
         let (warning_facts, warnings) =
-            warnings.map(|warning| (warning.code(), warning.text)).unzip();
+            warnings.map(|warning| (warning.code, warning.text)).unzip();
         let revoked = log.map_or(0, |log| log.with_revocations(|feed, _| feed.len()) as u64);
         let tentative_max = config.tentative_operations_max as u64;
         let cluster_id = log.map_or(0, OperationLog::cluster_id);
@@ -139,11 +139,11 @@ impl<R: Runtime> HealthReporter<R> {
             .collect();
         let membership_warnings = membership_warnings.into_iter().chain(denied);
         let backlog_warning = self.store.protocol().backlog_warning();
-        // `warnings_explained` returns the transport's warnings with their error codes.
+        // `warnings` returns the transport's warnings with their error codes.
         let warnings = self
             .health
             .warnings()
-            .chain(self.ctx.transport.warnings_explained())
+            .chain(self.ctx.transport.warnings())
             .chain(membership_warnings)
             .chain(backlog_warning);
         let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::applier::Outcome,
-    error::code::suffix,
+    error::{CodedError, ErrorCode, Note},
     eventual::types::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
@@ -219,7 +219,7 @@ impl RevocationFeed {
         &self,
         number: u64,
         max: usize,
-    ) -> Result<Vec<RevocationNotice>, String> {
+    ) -> Result<Vec<RevocationNotice>, CodedError> {
         let first = self.by_number.first_key_value().map_or(0, |(number, _)| *number);
         let start = first.saturating_sub(1).max(self.dropped_number);
         // A full feed may have evicted notices, so it cannot be read from the beginning.
@@ -237,7 +237,9 @@ impl RevocationFeed {
                      available. Skip the receipts that you have already processed"
                 ),
             };
-            return Err(suffix::join_resume_position(&reason, start));
+            return Err(ErrorCode::NoLongerKept
+                .with_message(reason)
+                .with_note(Note::ResumeFrom(start)));
         }
 
         let mut bytes = 0;
@@ -330,8 +332,10 @@ mod tests {
             );
         }
         feed.mark_durable();
-        assert!(feed.read_after(3, usize::MAX).unwrap_err().contains("revocations after 5 are"));
-        assert!(feed.read_after(0, usize::MAX).unwrap_err().contains("resume from 5"));
+        assert!(
+            feed.read_after(3, usize::MAX).unwrap_err().text.contains("revocations after 5 are")
+        );
+        assert!(feed.read_after(0, usize::MAX).unwrap_err().text.contains("resume from 5"));
         assert_eq!(
             feed.read_after(5, usize::MAX)
                 .unwrap()
@@ -375,7 +379,7 @@ mod tests {
         let mut new = RevocationFeed::default();
         new.start_run(8_000);
         assert_eq!(new.read_after(0, usize::MAX), Ok(Vec::new()));
-        assert!(new.read_after(numbers[4], usize::MAX).unwrap_err().contains("resume from 0"));
+        assert!(new.read_after(numbers[4], usize::MAX).unwrap_err().text.contains("resume from 0"));
         publish(&mut new, 1);
         assert!(
             new.read_after(numbers[4], usize::MAX).is_err()

@@ -113,6 +113,6 @@ impl Token {
             "it has seen a write that is not in this cluster's history, because the cluster was \
              restored from a backup or the write was lost. Start a new session",
         );
-        Err(Error::from_coded(Error::NotYet, reason))
+        Err(Error::NotYet(reason))
     }
 }

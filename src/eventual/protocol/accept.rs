@@ -66,7 +66,7 @@ impl ProtocolState {
             return None;
         }
         let untried = self.peers.awaiting_first_attempt().map(|node| {
-            Error::Unavailable(format!(
+            Error::unavailable(format!(
                 "this node has just started, and accepts writes only after it has tried to \
                  contact node {node}. Retry shortly"
             ))
@@ -83,7 +83,7 @@ impl ProtocolState {
             return Err(error);
         }
         if let Some(message) = self.fence_message() {
-            return Err(Error::Unavailable(message));
+            return Err(Error::unavailable(message));
         }
         if self.is_draining {
             return Err(Error::Unavailable("the node is shutting down".into()));

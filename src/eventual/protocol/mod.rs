@@ -548,7 +548,7 @@ impl ProtocolState {
     /// decode a peer's operation.
     pub(crate) fn upgrade_required_error(&self) -> Option<Error> {
         self.tentative.undecodable().map(|(author, reason)| {
-            Error::Unavailable(format!(
+            Error::unavailable(format!(
                 "this node must be upgraded. It runs application version {}, which cannot decode \
                  an operation from node {}. Cause: {reason}. {DELETED_METHOD_ADVICE}. \
                  {MISSING_FIELD_ADVICE}",

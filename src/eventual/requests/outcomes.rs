@@ -64,7 +64,7 @@ impl<R: Runtime> ReceiptService<R> {
             (members.nodes.contains_key(&issuer), members.removed.contains_key(&issuer))
         };
         let wrong_node = || {
-            Err(Error::Unavailable(format!(
+            Err(Error::unavailable(format!(
                 "this receipt must be checked on node {issuer}, which issued it"
             )))
         };
@@ -121,7 +121,7 @@ impl<R: Runtime> ReceiptService<R> {
                 Some(notice) => Ok(Some(Some(notice.outcome.clone()))),
                 None if !is_local && outbox.is_unknown(author, sequence) => {
                     // Return a retryable error, because another member may have the response.
-                    Err(Error::Unavailable(format!(
+                    Err(Error::unavailable(format!(
                         "node {node} cannot check the receipt, because it has no record of the \
                          response that node {issuer} returned for this write. Another member may \
                          have that record"
@@ -182,10 +182,9 @@ impl<R: Runtime> ReceiptService<R> {
             // peers, and its successor will deliver the rest.
             Ok(notices) if notices.is_empty() || is_draining => Ok(None),
             Ok(notices) => Ok(Some(notices)),
-            Err(reason) => Err(Error::refused(
-                ErrorCode::NoLongerKept,
-                format!("node {} {reason}", self.ctx.identity.node),
-            )),
+            Err(reason) => {
+                Err(Error::Refused(reason.with_prefix(format!("node {} ", self.ctx.identity.node))))
+            }
         }
     }
 }

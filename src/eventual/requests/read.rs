@@ -182,7 +182,7 @@ impl<R: Runtime> ReadService<R> {
                 permit = Some(self.admission.admit_read(0)?);
             }
             if R::timeout_at(deadline, exchanged).await.is_err() {
-                return Err(Error::NotYet(missing));
+                return Err(Error::NotYet(missing.into()));
             }
         }
     }

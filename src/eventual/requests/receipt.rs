@@ -252,7 +252,7 @@ impl<S: StateMachine> RevokedAnswers<S> {
         let RevocationNotice { number, author, sequence, timestamp, command, outcome } = notice;
         self.last_number = number;
         let command = payload::read(&command).map_err(|e| {
-            Error::Unknown(format!(
+            Error::unknown(format!(
                 "revocation notice {number} was received, but the command in the notice cannot \
                  be decoded as this application's command type: {e}"
             ))

@@ -15,7 +15,7 @@ use crate::{
     state_checks::replay_check::ReplayOptions,
     status::eventual::ReplicaId,
     storage::{Identity, MemoryDisk, MemoryLog},
-    transport::{Kind, Message, handler::Handler, memory::MemoryNetwork, rpc},
+    transport::{Kind, Message, Service, memory::MemoryNetwork, rpc},
 };
 
 pub(super) async fn start(config: Config) -> Arc<Eventual<TokioRuntime>> {

@@ -24,9 +24,7 @@ use crate::{
     },
     runtime::{BoxFuture, Instant, Runtime},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess,
-        handler::Handler,
-        reply_budget,
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, reply_budget,
         rpc::{self, AdminRequest, Rpc, StatusRequest, stopped_as_unavailable},
     },
     types::ids::RequestId,
@@ -35,7 +33,7 @@ use crate::{
 /// The RPC service of a node in eventual mode. It may briefly outlive the node's public handle.
 pub(crate) struct EventualService<R: Runtime>(pub(crate) Arc<Eventual<R>>);
 
-impl<R: Runtime> Handler for EventualService<R> {
+impl<R: Runtime> Service for EventualService<R> {
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
         let eventual = self.0.clone();
         let deadline = R::Instant::now() + remaining;
@@ -60,9 +58,12 @@ impl<R: Runtime> Handler for EventualService<R> {
     }
 
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        let result = self.handshake_info().check_same_cluster(caller.handshake_info());
+        let result = self.handshake_info().check_same_cluster(caller.handshake_info);
         if result.is_ok() {
-            self.0.ctx.peer_versions.on_connected(caller.node, caller.handshake_info().reads);
+            self.0
+                .ctx
+                .peer_versions
+                .on_connected(caller.node, caller.handshake_info.protocol_version);
         }
         Box::pin(ready(result))
     }

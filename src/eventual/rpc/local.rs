@@ -76,7 +76,7 @@ impl<R: Runtime> Backend for Eventual<R> {
 
     fn annotate_error(&self, error: Error) -> Error {
         match (&error, self.ctx.stop_reason()) {
-            (Error::Stopped(_), Some(reason)) => error.or_code(reason.code()),
+            (Error::Stopped(_), Some(reason)) => error.or_code(reason.code),
             _ => error,
         }
     }

@@ -59,7 +59,7 @@ use crate::{
 const COMPACTION_BATCH: u64 = 512;
 
 /// How often a failed snapshot is retried without new writes, so that its warning can clear.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The running totals that make a snapshot due.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -303,7 +303,7 @@ impl<R: Runtime> SnapshotService<R> {
             SnapshotSendError::Failed(error) => error,
             SnapshotSendError::Corrupt(corruption) => {
                 self.health.on_corrupt_snapshot(&corruption);
-                Error::Unavailable(corruption.text)
+                Error::unavailable(corruption.text)
             }
         })
     }

@@ -277,7 +277,7 @@ impl<R: Runtime> ProtocolStore<R> {
     pub(super) async fn persist_metadata(&self, entry: OperationLogEntry) -> Result<(), Error> {
         let saved = self.persist(|log, on_durable| log.save_metadata(entry, on_durable)).await;
         saved.map_err(|error| {
-            Error::Unavailable(format!("failed to write the operation log: {error}"))
+            Error::unavailable(format!("failed to write the operation log: {error}"))
         })
     }
 

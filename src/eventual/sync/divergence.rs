@@ -237,6 +237,6 @@ impl<R: Runtime> DivergenceDetector<R> {
         let summary = low_priority::<R, _>(move || state.applier.schema_summary())
             .await
             .and_then(|summary| summary);
-        summary.map_err(|error| Error::Unavailable(error.to_string()))
+        summary.map_err(|error| Error::unavailable(error.to_string()))
     }
 }

@@ -93,6 +93,8 @@ pub(crate) fn is_quorum(members: &BTreeSet<NodeId>, agreed: &BTreeSet<NodeId>) -
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn membership(ids: &[u64]) -> EventualMembership {
@@ -133,10 +135,10 @@ mod tests {
             acceptor.handle_request(&before, &request((1, 1), None)),
             PaxosResponse::Granted(None)
         );
-        assert!(matches!(
+        assert_matches!(
             acceptor.handle_request(&before, &request((1, 1), Some(&one))),
             PaxosResponse::Granted(Some(_))
-        ));
+        );
         assert_eq!(
             acceptor.handle_request(&before, &request((2, 3), None)),
             PaxosResponse::Granted(Some(((1, 1), one.clone()))),

@@ -61,8 +61,7 @@ impl Survey {
 
         let mut survey = Self::default();
         for (peer, reply) in replies.into_iter().flatten() {
-            let reply =
-                reply.map_err(|error| Error::from_coded(Error::Unavailable, error.reason()));
+            let reply = reply.map_err(|error| Error::Unavailable(error.reason()));
             match reply.flatten() {
                 Ok(status) => {
                     if let (Some(_), cluster_id @ 1..) =

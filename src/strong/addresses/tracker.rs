@@ -390,7 +390,7 @@ impl<R: Runtime> AddressTracker<R> {
 
     /// Rejects a caller that is a clone or an earlier incarnation of a member.
     pub(crate) async fn check_incarnation(&self, caller: Caller) -> Result<(), CodedError> {
-        let (Some(node), incarnation) = (caller.node, caller.handshake_info().start) else {
+        let (Some(node), incarnation) = (caller.node, caller.handshake_info.incarnation) else {
             return Ok(());
         };
         self.ctx.transport.record_member_call(node);

@@ -74,7 +74,7 @@ impl<R: Runtime> Bootstrap<R> {
             None => LoadedBackup::load(machine, &file),
         });
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
-        let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
+        let loaded = loaded.map_err(|e| Error::unavailable(e.to_string()))?;
         let LoadedBackup {
             mut applier, last_log_id: backup_last, copy_verbatim, fingerprint, ..
         } = loaded;
@@ -94,7 +94,7 @@ impl<R: Runtime> Bootstrap<R> {
         // Fencing tokens continue from there, above any that the old cluster issued.
         applier.raise_fencing_token(last.index);
 
-        let io_error = |e: io::Error| Error::Unavailable(e.to_string());
+        let io_error = |e: io::Error| Error::unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<NodeId>>()];
         let membership = Membership::new(voters, members).map_err(Error::invalid)?;
         let membership =

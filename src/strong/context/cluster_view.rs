@@ -62,7 +62,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// The error for an operation that was not executed because it found no leader in time.
     pub(crate) fn no_leader_error(&self) -> Error {
-        Error::Unavailable(self.no_leader_reason()).or_code(ErrorCode::NoLeader)
+        Error::unavailable(self.no_leader_reason()).or_code(ErrorCode::NoLeader)
     }
 
     /// Explains why an operation that needs a majority cannot proceed.

@@ -132,7 +132,7 @@ impl<R: Runtime> NodeContext<R> {
     /// The code of the error that stopped this node. It is tracked separately because openraft
     /// keeps only the message.
     pub(crate) fn fault_code(&self) -> ErrorCode {
-        let table_fault = self.state.checkpointer.fatal_error().map(|reason| reason.code());
+        let table_fault = self.state.checkpointer.fatal_error().map(|reason| reason.code);
         // Return the first specific code from the state machine, the tables or the log.
         let mut codes =
             [self.state.fault_code(), table_fault, self.stats.disk_fault()].into_iter().flatten();

@@ -38,7 +38,7 @@ impl<R: Runtime> NodeContext<R> {
             match select(pin!(call), pin!(deposed)).await {
                 Either::Left((reply, _)) => rpc::read_reply(&reply?),
                 Either::Right(_) => {
-                    Err(Error::Unknown(format!("node {id} is no longer the leader")))
+                    Err(Error::unknown(format!("node {id} is no longer the leader")))
                 }
             }
         })
@@ -65,8 +65,7 @@ impl<R: Runtime> NodeContext<R> {
     ) -> Result<Message, Error> {
         let peer = to_peer(id, member);
         let remaining = deadline - R::Instant::now();
-        let call =
-            self.transport.call_explained(ANY_CLUSTER_ID, &peer, Lane::Client, request, remaining);
+        let call = self.transport.call(ANY_CLUSTER_ID, &peer, Lane::Client, request, remaining);
         match call.await {
             Ok(reply) => Ok(reply),
             Err(failure) if failure.is_backlog() => {
@@ -97,13 +96,7 @@ impl<R: Runtime> NodeContext<R> {
                 // The reply is not decoded, so the peer need not learn our protocol version.
                 let probe = rpc::Probe(None).with_header(0);
                 let timeout = self.config.append_timeout;
-                let call = self.transport.call_explained(
-                    ANY_CLUSTER_ID,
-                    peer,
-                    Lane::Control,
-                    probe,
-                    timeout,
-                );
+                let call = self.transport.call(ANY_CLUSTER_ID, peer, Lane::Control, probe, timeout);
                 call.await.map_err(RpcError::reason)?;
                 rtt = R::Instant::now() - started;
             }

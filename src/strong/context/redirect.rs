@@ -167,10 +167,12 @@ impl Wrapper for RedirectingTransport {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, RpcError>> {
         match self.redirect(to) {
-            Some(to) => Box::pin(async move {
-                self.inner.call_explained(cluster_id, &to, lane, request, timeout).await
-            }),
-            None => self.inner.call_explained(cluster_id, to, lane, request, timeout),
+            Some(to) => {
+                Box::pin(
+                    async move { self.inner.call(cluster_id, &to, lane, request, timeout).await },
+                )
+            }
+            None => self.inner.call(cluster_id, to, lane, request, timeout),
         }
     }
 

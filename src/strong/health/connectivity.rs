@@ -202,7 +202,7 @@ impl<R: Runtime> HealthMonitor<R> {
     ) -> Option<String> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let probes = rtts.iter().map(async |(node, rtt)| {
-            let code = rtt.as_ref().err()?.code();
+            let code = rtt.as_ref().err()?.code;
             if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherNode) {
                 return None;
             }
@@ -282,7 +282,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let Some(member) = self.ctx.membership().get_node(&node_id).cloned() else { return false };
         let local = Peer { addr: member.addr, node: Some(node_id), disk: None };
         let result = R::timeout(SELF_PROBE_TIMEOUT, self.ctx.measure_rtt(&local)).await;
-        let Ok(Err(CodedError { fact: code, .. })) = result else { return false };
+        let Ok(Err(CodedError { code, .. })) = result else { return false };
         // Either nothing listens at the address, or a different node does.
         matches!(code, ErrorCode::NotListening | ErrorCode::OtherNode)
     }
@@ -355,8 +355,7 @@ fn quorum_rtt(voters: &BTreeSet<NodeId>, rtts: &BTreeMap<NodeId, RttResult>) -> 
 /// dead node. The recovery itself still asks the operator to confirm such a member.
 fn presumed_lost(rtts: &BTreeMap<NodeId, RttResult>, has_moved: bool) -> Option<Vec<NodeId>> {
     // Each unreachable member with its error code.
-    let missing =
-        || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.code())));
+    let missing = || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.code)));
     let may_be_alive = has_moved || missing().any(|(_, code)| code.is_rejection());
     (!may_be_alive).then(|| missing().map(|(node, _)| node).collect())
 }

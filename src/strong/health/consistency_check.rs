@@ -274,6 +274,6 @@ impl<R: Runtime> ConsistencyChecker<R> {
         let schema = low_priority::<R, _>(move || captured?.schema_summary())
             .await
             .and_then(|schema| schema);
-        schema.map_err(|e| Error::Unavailable(e.to_string()))
+        schema.map_err(|e| Error::unavailable(e.to_string()))
     }
 }

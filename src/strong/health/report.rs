@@ -86,9 +86,9 @@ impl<R: Runtime> HealthMonitor<R> {
         // A failed snapshot transfer matters only while this node leads and the peer is a member.
         let is_relevant = |node| is_leader && members.get_node(&node).is_some();
 
-        let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
+        let transport_warnings = self.ctx.transport.warnings().into_iter();
         let transport_warnings = transport_warnings
-            .map(|warning| (Cause::from_warning_code(warning.code()), warning.text));
+            .map(|warning| (Cause::from_warning_code(warning.code), warning.text));
         let warnings =
             self.ctx.warnings.messages_with_causes().into_iter().chain(transport_warnings);
         let is_leaderless =
@@ -167,7 +167,7 @@ impl<R: Runtime> HealthMonitor<R> {
     async fn explain_ping_error(&self, peer: &Peer, error: CodedError) -> CodedError {
         if self.ctx.replica.is_some()
             && peer.disk.is_some()
-            && matches!(error.code(), ErrorCode::OtherNode | ErrorCode::OtherDisk)
+            && matches!(error.code, ErrorCode::OtherNode | ErrorCode::OtherDisk)
             && let Ok(info) = identify(&*self.ctx.transport, None, &peer.addr, PING_TIMEOUT).await
             && !info.initialized
         {
@@ -185,7 +185,7 @@ impl<R: Runtime> HealthMonitor<R> {
     ) -> BTreeMap<NodeId, u64> {
         let own_id = self.ctx.cluster_meta.cluster_id();
         let probes = self.peers().into_iter().map(async |(node, peer)| {
-            let code = rtts.get(&node)?.as_ref().err()?.code();
+            let code = rtts.get(&node)?.as_ref().err()?.code;
             if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherCluster) {
                 return None;
             }

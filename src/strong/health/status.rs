@@ -39,8 +39,12 @@ impl<R: Runtime> HealthMonitor<R> {
         let summary = self.ctx.state.with_cached_summary(|summary| {
             (summary.applied(), summary.session_count, summary.idempotency_key_count)
         });
-        let warnings =
-            self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());
+        let warnings = self
+            .ctx
+            .warnings
+            .messages()
+            .into_iter()
+            .chain(self.ctx.transport.warnings().into_iter().map(|warning| warning.text));
         let occupants = self.ctx.occupants().into_iter();
         let warnings = warnings.chain(occupants.map(|(voter, it)| it.describe(voter))).collect();
         let readers = self.ctx.reader_ids();

@@ -58,6 +58,6 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Whether the peer's host refuses connections to its port.
     async fn is_port_closed(&self, peer: &Peer) -> bool {
-        self.ctx.measure_rtt(peer).await.is_err_and(|error| error.code() == ErrorCode::NotListening)
+        self.ctx.measure_rtt(peer).await.is_err_and(|error| error.code == ErrorCode::NotListening)
     }
 }

@@ -95,7 +95,7 @@ impl<R: Runtime> LeaderService<R> {
                 run.fencing_token = token;
                 Ok(run)
             }
-            other => Err(Error::Unknown(format!(
+            other => Err(Error::unknown(format!(
                 "internal error: starting a leader task returned the wrong kind of response \
                  ({other:?})"
             ))),

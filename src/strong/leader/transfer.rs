@@ -88,7 +88,7 @@ impl<R: Runtime> LeaderService<R> {
                     Some(leader) if leader != self.ctx.identity.node => {
                         let reason =
                             format!("node {leader} became the leader instead of node {to}");
-                        return Err(Error::Unknown(reason));
+                        return Err(Error::unknown(reason));
                     }
                     Some(_) | None => {}
                 }
@@ -109,7 +109,7 @@ impl<R: Runtime> LeaderService<R> {
             Ok(Either::Right(_)) => Ok(()),
             Err(_elapsed) => {
                 tracing::warn!(to, "the leadership transfer timed out");
-                Err(Error::Unknown(format!("timed out waiting for node {to} to become the leader")))
+                Err(Error::unknown(format!("timed out waiting for node {to} to become the leader")))
             }
         }
     }

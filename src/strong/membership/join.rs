@@ -76,8 +76,8 @@ impl<R: Runtime> MembershipService<R> {
         let timeout = ATTEMPT_TIMEOUT.max(self.ctx.config.request_timeout);
         match request.call(transport, leader, Lane::Client, timeout).await {
             Ok(result) => result,
-            Err(error) if error.was_sent() => Err(Error::Unknown(error.to_string())),
-            Err(error) => Err(Error::from_coded(Error::Unavailable, error.to_coded_error())),
+            Err(error) if error.was_sent() => Err(Error::unknown(error.to_string())),
+            Err(error) => Err(Error::Unavailable(error.to_coded_error())),
         }
     }
 

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a join is retried after definite errors. An unknown outcome restarts the timeout,
 /// because catching up can take arbitrarily long. A replica has no timeout.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -158,6 +158,6 @@ impl<R: Runtime> MembershipService<R> {
     fn timeout_error(&self, last: &Error) -> Error {
         let cause = self.explain_failure(last);
         let reason = format!("no leader accepted this node within {JOIN_TIMEOUT:?} {cause}");
-        Error::from_coded(Error::Unavailable, last.code().with_message(reason))
+        Error::Unavailable(last.code().with_message(reason))
     }
 }

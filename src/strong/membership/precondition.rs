@@ -65,12 +65,12 @@ impl MembershipPrecondition {
             return error;
         }
         if is_voter {
-            Error::Unknown(format!(
+            Error::unknown(format!(
                 "node {node} is now a voter, but this membership change did not complete: {}",
                 error.to_coded()
             ))
         } else {
-            Error::Unknown(format!(
+            Error::unknown(format!(
                 "node {node} has caught up, but has not been promoted to voter: {}",
                 error.to_coded()
             ))

@@ -97,7 +97,7 @@ pub(crate) fn membership_change_failed<R: Runtime>(
         RaftError::APIError(error) => describe_write(error).into(),
         RaftError::Fatal(fatal) => describe_fatal(fatal),
     };
-    Error::Unknown(format!(
+    Error::unknown(format!(
         "the membership change may be incomplete: {reason}. Check `sixbells members`, then retry \
          the change"
     ))

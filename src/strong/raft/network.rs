@@ -271,7 +271,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 SnapshotSendError::Failed(error) => error,
                 SnapshotSendError::Corrupt(corruption) => {
                     shared.store.spawn_snapshot_rebuild(&corruption);
-                    Error::from_coded(Error::Unavailable, corruption)
+                    Error::Unavailable(corruption)
                 }
             })
         };

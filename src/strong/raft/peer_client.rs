@@ -42,7 +42,7 @@ use crate::{
         uptime::Uptime,
     },
     transport::{
-        CallError, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc,
         transfer::send_window::SendWindow,
     },
     types::ids::LogId,
@@ -281,10 +281,10 @@ impl<R: Runtime> RaftPeerClient<R> {
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
 
-        match self.shared.transport.call(&self.peer, lane, request, timeout).await {
+        match self.shared.transport.call(ANY_CLUSTER_ID, &self.peer, lane, request, timeout).await {
             Ok(reply) => Ok(reply),
-            Err(e @ CallError::NotSent { .. }) => Err(unreachable(&e)),
-            Err(e @ CallError::Lost { .. }) => Err(RPCError::Network(NetworkError::new(&e))),
+            Err(e) if e.was_sent() => Err(RPCError::Network(NetworkError::new(&e))),
+            Err(e) => Err(unreachable(&e)),
         }
     }
 }

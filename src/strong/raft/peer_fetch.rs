@@ -34,7 +34,7 @@ use crate::{
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timeout for the first chunk, for which the peer may have to write a large snapshot.
-const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_mins(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Downloads snapshots from peers.
@@ -172,7 +172,7 @@ impl SnapshotFetcher {
         must_cover: LogId,
     ) -> Result<SnapshotFile, Error> {
         let write_error = |e: std::io::Error| {
-            Error::Unavailable(format!("cannot write the received snapshot: {e}"))
+            Error::unavailable(format!("cannot write the received snapshot: {e}"))
         };
         let download_id = random_request_id::<R>();
         let mut receiver = None;
@@ -185,9 +185,8 @@ impl SnapshotFetcher {
             let request = rpc::FetchSnapshot { id: download_id, offset, entry: must_cover };
             let call =
                 request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout);
-            let BackupChunk { meta: info, bytes } = call
-                .await
-                .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))??;
+            let BackupChunk { meta: info, bytes } =
+                call.await.map_err(|e| Error::Unavailable(e.to_coded_error()))??;
 
             let snapshots = snapshots.clone();
             let node_id = self.node_id;
@@ -209,7 +208,10 @@ impl SnapshotFetcher {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::{
+        assert_matches,
+        collections::{BTreeMap, BTreeSet},
+    };
 
     use super::*;
     use crate::{runtime::TokioRuntime, storage::MemoryDisk, transport::memory::MemoryNetwork};
@@ -225,7 +227,7 @@ mod tests {
 
         let fetch =
             peers.fetch_from_any::<TokioRuntime>(&snapshots, &members, LogId { term: 1, index: 5 });
-        assert!(matches!(futures_util::FutureExt::now_or_never(fetch), Some(Err(_))));
+        assert_matches!(futures_util::FutureExt::now_or_never(fetch), Some(Err(_)));
     }
 
     /// An old node that cannot decode an upgraded leader's command must not blame an older version.

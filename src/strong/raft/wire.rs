@@ -99,6 +99,8 @@ impl<R: Runtime> WireVoteRequest<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use openraft::{
         Entry, EntryPayload,
         raft::{AppendEntriesRequest, TransferLeaderRequest, VoteResponse},
@@ -126,7 +128,7 @@ mod tests {
         assert_eq!(encode(&Reply::Success), encode(&0_u32));
         assert_eq!(encode(&Reply::PartialSuccess(last)), encode(&(1_u32, raw_last)));
         assert_eq!(encode(&Reply::Conflict { log_end: Some(LogId::default()) }), encode(&2_u32));
-        assert!(matches!(decode(&encode(&2_u32)), Ok(Reply::Conflict { log_end: None })));
+        assert_matches!(decode(&encode(&2_u32)), Ok(Reply::Conflict { log_end: None }));
         assert_eq!(encode(&Reply::HigherVote(vote)), encode(&(3_u32, raw_vote)));
 
         let request =

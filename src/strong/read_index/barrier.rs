@@ -101,7 +101,7 @@ impl<R: Runtime> ReadBarrier<R> {
                         "this node has not applied entry {read_index} yet, which the read \
                          must wait for"
                     );
-                    return Err(Error::Unavailable(reason).or_code(ErrorCode::Deadline));
+                    return Err(Error::unavailable(reason).or_code(ErrorCode::Deadline));
                 }
             }
         }

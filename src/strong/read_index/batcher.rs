@@ -226,7 +226,7 @@ fn decrement_on_drop(count: &AtomicUsize) -> impl Drop {
 
 #[cfg(test)]
 mod tests {
-    use std::{future::pending, time::Duration};
+    use std::{assert_matches, future::pending, time::Duration};
 
     use futures_util::future::{FutureExt, join, join_all};
 
@@ -307,6 +307,6 @@ mod tests {
         drop(fetch_loop);
 
         let result = read(&batcher, 5_000).await;
-        assert!(matches!(result, (Err(Error::Stopped(_)), 0)), "{result:?}");
+        assert_matches!(result, (Err(Error::Stopped(_)), 0));
     }
 }

@@ -31,7 +31,7 @@ use crate::{
             wire::AppendReply,
         },
     },
-    transport::{Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
+    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
     types::{ids::LogId, quorum::is_quorum},
 };
 
@@ -123,7 +123,8 @@ fn spawn_heartbeat<R: Runtime>(
     let transport = ctx.transport.clone();
     let timeout = ctx.config.election_timeout.start;
     spawn_joinable::<R, _>(async move {
-        let reply = transport.call(&peer, Lane::Control, heartbeat, timeout).await.ok()?;
+        let reply =
+            transport.call(ANY_CLUSTER_ID, &peer, Lane::Control, heartbeat, timeout).await.ok()?;
         match rpc::read_reply(&reply) {
             Ok(AppendReply::<R>::Success) => peer.node,
             _ => None,

@@ -74,7 +74,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             let changes = self.wait_for_buffered_changes(from).await;
             // `NotYet` means that the local buffer lacks these changes, although a peer may have
             // them.
-            let Err(Error::NotYet(message)) = changes else { return changes };
+            let Err(Error::NotYet(gap)) = changes else { return changes };
 
             let retry_until = *retry_deadline.get_or_insert_with(new_deadline);
             // Use the applied membership: right after startup, openraft's metrics may still be
@@ -86,13 +86,13 @@ impl<R: Runtime> ChangeFeedService<R> {
                 Ok(None) => retry_deadline = None,
                 // Every peer responded, and none has the changes.
                 Err(unreachable) if unreachable.is_empty() => {
-                    return Err(Error::refused(ErrorCode::NoLongerKept, message));
+                    return Err(Error::refused(ErrorCode::NoLongerKept, gap.text));
                 }
                 // An unreachable peer may have them, so retry until the deadline.
                 Err(_) if self.ctx.back_off(retry_until).await => {}
                 Err(unreachable) => {
                     return Err(missing_changes_error(
-                        &message,
+                        &gap.text,
                         &unreachable,
                         members.nodes().count(),
                     ));
@@ -157,10 +157,13 @@ impl<R: Runtime> ChangeFeedService<R> {
                 }
                 Ok(next) => return Ok(next),
                 Err(oldest) => {
-                    return Err(Error::NotYet(format!(
-                        "changes from position {from} are no longer kept (the oldest available \
+                    return Err(Error::NotYet(
+                        format!(
+                            "changes from position {from} are no longer kept (the oldest available \
                          position is {oldest}). To continue, read the current state again"
-                    )));
+                        )
+                        .into(),
+                    ));
                 }
             }
         }

@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_replayed_pause_is_dated_by_cluster_time() {
-        let entries = StaleEntries::new(Duration::from_secs(60));
+        let entries = StaleEntries::new(Duration::from_mins(1));
         entries.on_pause(0);
         for (index, millis) in (0..).zip([1_000, 60_999]) {
             entries.on_entry(index, Some(Time::from_millis(millis)), || 0);

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long to wait for the operator to restart the other members.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 

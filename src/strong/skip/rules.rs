@@ -111,6 +111,8 @@ fn objection(evidence: &BTreeMap<NodeId, &Evidence>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::error::ErrorCode;
 
@@ -130,24 +132,24 @@ mod tests {
         let other = |is_pledged| Ok(Stance::Undecided(Evidence { is_pledged, ..follower() }));
         assert_eq!(step(false, other(false)), Step::Pledge);
         assert_eq!(step(false, other(true)), Step::Pledge);
-        assert!(matches!(step(true, other(false)), Step::Wait(_)));
-        assert!(matches!(step(true, Ok(Stance::NotRequested)), Step::Wait(_)));
-        assert!(matches!(step(true, Err(ErrorCode::Deadline.with_message(""))), Step::Wait(_)));
+        assert_matches!(step(true, other(false)), Step::Wait(_));
+        assert_matches!(step(true, Ok(Stance::NotRequested)), Step::Wait(_));
+        assert_matches!(step(true, Err(ErrorCode::Deadline.with_message(""))), Step::Wait(_));
         assert_eq!(step(true, other(true)), Step::Decide);
         assert_eq!(step(true, Ok(Stance::Skipped)), Step::Decide);
     }
 
     #[test]
     fn only_an_applied_command_releases_a_pledge() {
-        assert!(matches!(step(true, Ok(Stance::Applied)), Step::Abort(_)));
-        assert!(matches!(step(true, Err(ErrorCode::Refused.with_message(""))), Step::Wait(_)));
+        assert_matches!(step(true, Ok(Stance::Applied)), Step::Abort(_));
+        assert_matches!(step(true, Err(ErrorCode::Refused.with_message(""))), Step::Wait(_));
     }
 
     #[test]
     fn a_later_leader_may_have_acknowledged_a_retry() {
         let retried = Evidence { command_terms: [5, 6].into(), ..follower() };
         let panicked = Evidence { led_terms: [6].into(), ..retried.clone() };
-        assert!(matches!(step(false, Ok(Stance::Undecided(retried))), Step::FailToStart(_)));
+        assert_matches!(step(false, Ok(Stance::Undecided(retried))), Step::FailToStart(_));
         assert_eq!(step(false, Ok(Stance::Undecided(panicked))), Step::Pledge);
     }
 
@@ -155,12 +157,12 @@ mod tests {
     fn a_member_that_only_one_log_names_is_required() {
         let mut other = follower();
         other.members.insert(3, Default::default());
-        assert!(matches!(step(false, Ok(Stance::Undecided(other))), Step::Wait(_)));
+        assert_matches!(step(false, Ok(Stance::Undecided(other))), Step::Wait(_));
     }
 
     #[test]
     fn a_member_without_the_entry_never_decides_alone() {
         let alone = Stance::Undecided(Evidence { is_pledged: true, ..Evidence::default() });
-        assert!(matches!(next_step(1, &[(1, Ok(alone))].into()), Step::Wait(_)));
+        assert_matches!(next_step(1, &[(1, Ok(alone))].into()), Step::Wait(_));
     }
 }

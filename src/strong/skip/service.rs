@@ -13,9 +13,9 @@ use crate::{
     storage::skip_files::{self, CommandId},
     strong::{context::NodeContext, raft::log::wait_durable},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Transport,
-        handler::{Handler, HandlerService},
+        Caller, HandshakeInfo, Kind, Message, RequiredAccess, Service, Transport,
         rpc::{self, Members, Rpc, StatusRequest, decode_request},
+        swappable::SwappableService,
     },
     types::ids::DiskId,
 };
@@ -29,7 +29,7 @@ pub(crate) async fn handle_skip_poll<R: Runtime>(
     let (Some(disk), Some(log)) = (ctx.disk.upgrade(), ctx.log.upgrade()) else {
         return Err(Error::shut_down());
     };
-    let unavailable = |error: &dyn ToString| Error::Unavailable(error.to_string());
+    let unavailable = |error: &dyn ToString| Error::unavailable(error.to_string());
     let skipped = R::blocking(move || skip_files::read_skipped(&*disk)).await;
     let skipped = skipped.map_err(|e| unavailable(&e))?.map_err(|e| unavailable(&e))?;
     let stance = if skipped.contains(&command) {
@@ -66,12 +66,16 @@ impl SkipResponder {
     }
 }
 
-impl Handler for SkipResponder {
+impl Service for SkipResponder {
+    fn required_access(&self, _request: &Message) -> RequiredAccess {
+        RequiredAccess::Member
+    }
+
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
         let reason =
             ErrorCode::Panicked.with_message(format!("it {}", self.rejection_reason().text));
-        let stopped = Err(Error::from_coded(Error::Stopped, reason));
+        let stopped = Err(Error::Stopped(reason));
         Box::pin(ready(match (kind, decode_request(&body)) {
             (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {
                 let stance = if command == self.command {
@@ -107,21 +111,21 @@ impl Handler for SkipResponder {
 /// Listens during startup. If startup fails or is cancelled, dropping it closes the transport.
 pub(crate) struct StartupListener {
     transport: Arc<dyn Transport>,
-    service: Arc<HandlerService>,
+    service: Arc<SwappableService>,
 }
 
 impl StartupListener {
     pub(super) async fn start(
         transport: Arc<dyn Transport>,
-        startup: Arc<dyn Handler>,
+        startup: Arc<dyn Service>,
     ) -> Result<Self, StartError> {
-        let service = HandlerService::new(startup);
+        let service = SwappableService::new(startup);
         transport.listen(service.clone()).await?;
         Ok(Self { transport, service })
     }
 
     /// Passes all further connections and requests to the node's regular service.
-    pub(crate) fn switch_to(self, regular: Arc<dyn Handler>) {
+    pub(crate) fn switch_to(self, regular: Arc<dyn Service>) {
         self.service.replacement.get_or_init(|| regular);
     }
 }

@@ -61,12 +61,8 @@ impl<R: Runtime> SnapshotService<R> {
     ) -> Result<BackupChunk, Error> {
         // Fail fast on a stalled disk. The first chunk has a long timeout, and the caller could use
         // another member instead.
-        let stalled = || {
-            Error::from_coded(
-                Error::Unavailable,
-                ErrorCode::DiskHangs.with_message("the node's disk is stalled"),
-            )
-        };
+        let stalled =
+            || Error::Unavailable(ErrorCode::DiskHangs.with_message("the node's disk is stalled"));
         let open = async {
             if self.ctx.log_stall_time() < DISK_STALL_TIMEOUT {
                 self.ctx
@@ -185,7 +181,7 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// Names this node, because the caller would otherwise suspect its own disk.
     fn export_error(&self, cause: &io::Error) -> Error {
-        Error::Unavailable(format!(
+        Error::unavailable(format!(
             "node {} cannot write a snapshot: {cause}",
             self.ctx.identity.node
         ))

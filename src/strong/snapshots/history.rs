@@ -18,7 +18,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::SnapshotService;
 use crate::{
-    error::Error,
+    error::{CodedError, Error},
     runtime::{Instant, Runtime},
     strong::raft::state::StateSummary,
     types::ids::{LogId, LogIndex, NodeId},
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// How long after its deadline an attempt to add a member can be resumed.
-const RESUME_WITHIN: Duration = Duration::from_secs(60);
+const RESUME_WITHIN: Duration = Duration::from_mins(1);
 
 /// The snapshot that an attempt to add a member was still waiting for when it ended.
 pub(super) struct AwaitedSnapshot<R: Runtime> {
@@ -51,18 +51,18 @@ impl<R: Runtime> SnapshotService<R> {
         let target = self.target_for_new_member(deadline)?;
         let Ok(taken) = R::timeout_at(deadline, self.snapshot_through(target)).await else {
             // A joining node retries for as long as the outcome is unknown.
-            return Err(Error::Unknown(format!(
+            return Err(Error::unknown(format!(
                 "the leader is still taking the snapshot for node {node}. To finish adding the \
                  node, retry the membership change"
             )));
         };
         *self.awaited_snapshot.lock() = None;
 
-        let explain = |reason| {
-            format!(
+        let explain = |reason: CodedError| {
+            reason.code.with_message(format!(
                 "node {node} was not added, because the leader {reason}. A new member starts from \
                  that snapshot. Fix the cause or transfer leadership, and then retry"
-            )
+            ))
         };
         match taken {
             Ok(()) => self.purge_start_of_log().await,

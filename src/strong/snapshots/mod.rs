@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The minimum time to keep a partly received snapshot, so that its sender can resume.
-const PARTIAL_SNAPSHOT_TTL: Duration = Duration::from_secs(600);
+const PARTIAL_SNAPSHOT_TTL: Duration = Duration::from_mins(10);
 
 /// Triggers snapshots and log compaction, installs snapshots from the leader and serves backups.
 pub(crate) struct SnapshotService<R: Runtime> {

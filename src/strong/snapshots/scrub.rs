@@ -18,8 +18,8 @@ const STEP_BYTES: usize = 256 << 10;
 const STEP_SLEEP_MIN: Duration = Duration::from_millis(25);
 
 /// The pause after a pass is nine times as long as the pass, within these limits.
-const PAUSE_MIN: Duration = Duration::from_secs(60);
-const PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const PAUSE_MIN: Duration = Duration::from_mins(1);
+const PAUSE_MAX: Duration = Duration::from_hours(24);
 
 impl<R: Runtime> SnapshotService<R> {
     /// Scrubs all rows repeatedly. Never returns.

@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 
 use super::rules::ForkedCluster;
 use crate::{
-    error::Error,
+    error::{Error, ErrorCode},
     runtime::sync::{Mutex, MutexGuard},
     status::strong::Member,
     types::ids::{ClusterId, NodeId},
@@ -146,10 +146,9 @@ impl SplitBrainFence {
         if !self.may_be_up.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.read_write_fence
-            .lock()
-            .clone()
-            .map_or(Ok(()), |reason| Err(Error::Unavailable(reason)))
+        self.read_write_fence.lock().clone().map_or(Ok(()), |reason| {
+            Err(Error::Unavailable(ErrorCode::SecondCluster.with_message(reason)))
+        })
     }
 
     /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced. On a
@@ -163,10 +162,9 @@ impl SplitBrainFence {
             // This error makes the caller retry, here or on another node.
             return Err(Error::NotLeader { leader: None });
         }
-        self.write_fence
-            .lock()
-            .clone()
-            .map_or(Ok(()), |(reason, _)| Err(Error::Unavailable(reason)))
+        self.write_fence.lock().clone().map_or(Ok(()), |(reason, _)| {
+            Err(Error::Unavailable(ErrorCode::SplitBrain.with_message(reason)))
+        })
     }
 
     /// Why this node is fenced, if either fence is up.

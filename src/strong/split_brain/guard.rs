@@ -102,7 +102,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         // Injected bug `DataForgotten`: ignore the evidence that this node has lost its data.
         if let Some(from) = caller.node
-            && caller.handshake_info().cluster != cluster_id
+            && caller.handshake_info.cluster != cluster_id
             && (from != node_id || self.is_lone_replica())
             && !bug_injected(Bug::DataForgotten)
         {

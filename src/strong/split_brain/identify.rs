@@ -33,7 +33,7 @@ pub(crate) async fn identify(
 ) -> Result<NodeInfo, ErrorCode> {
     let peer = Peer { addr: addr.to_owned(), node, disk: None };
     let reply = rpc::Probe(None).call(transport, &peer, Lane::Control, timeout).await;
-    reply.map_err(|error| error.code())?.map_err(|_rejection| ErrorCode::Refused)
+    reply.map_err(|error| error.code)?.map_err(|_rejection| ErrorCode::Refused)
 }
 
 /// Returns the members whose ID responds at their address from another data directory.

@@ -13,7 +13,7 @@ use crate::command::applier::TrialRefusal;
 /// The debt and the suspension are measured in copies, but in no shorter ones than this.
 const COPY_TIME_MIN: Duration = Duration::from_millis(500);
 
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 const MESSAGES_PER_METHOD_MAX: usize = 10;
 
 /// Writes pause during a copy, so the copies after panics get about half of the time. All times are

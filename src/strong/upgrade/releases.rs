@@ -144,7 +144,7 @@ impl<R: Runtime> VersionGate<R> {
         if let Some((unreachable, _)) =
             unreachable.find(|(node, _)| !decodes_with(self.ctx.schemas.member_fingerprint(**node)))
         {
-            return Err(Error::Unavailable(format!(
+            return Err(Error::unavailable(format!(
                 "node {unreachable} is not responding and may be on application version \
                  {cluster_release}, which might not support this command. Start that node, or \
                  remove it from the cluster"
@@ -172,7 +172,7 @@ impl<R: Runtime> VersionGate<R> {
         {
             self.reencode_locally(&command)
         } else {
-            Err(Error::Unavailable(format!(
+            Err(Error::unavailable(format!(
                 "the cluster has not switched to the next version yet. It is still on application \
                  version {cluster_release}, which might not support this command"
             )))

@@ -54,7 +54,7 @@ pub(crate) trait Rpc: Clone + Send + Sync + 'static {
         lane: Lane,
         timeout: Duration,
     ) -> Call<'a, Self::Reply> {
-        let call = transport.call_explained(cluster_id, to, lane, self.message(), timeout);
+        let call = transport.call(cluster_id, to, lane, self.message(), timeout);
         call.map_ok(|reply| Self::read_reply(&reply))
     }
 
@@ -87,13 +87,13 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
         encode: |header, result| {
             let bytes = result.as_ref().map_err(Error::clone).and_then(|value| {
                 payload::write(value, Encoding::MessagePack)
-                    .map_err(|error| Error::Unavailable(error.to_string()))
+                    .map_err(|error| Error::unavailable(error.to_string()))
             });
             rpc::reply(header, &bytes)
         },
         decode: |reply| {
             payload::read(&rpc::read_reply::<Bytes>(reply)?)
-                .map_err(|e| Error::Unavailable(format!("failed to decode the reply: {e}")))
+                .map_err(|e| Error::unavailable(format!("failed to decode the reply: {e}")))
         },
     };
 }

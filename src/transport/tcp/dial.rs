@@ -125,7 +125,7 @@ fn is_expected(target: &LinkTarget, responder: Responder) -> bool {
 fn blame_lookup(failure: &str, error: &CodedError) -> CodedError {
     tracing::debug!(failure, %error, "failed to connect to the last known IP address");
     // A closed port still shows that the process has exited, which speeds up a failover.
-    if error.code() == ErrorCode::NotListening {
+    if error.code == ErrorCode::NotListening {
         return error.clone().with_prefix(format!("{failure}. At its last known IP address: "));
     }
     ErrorCode::NameNotFound
@@ -134,7 +134,7 @@ fn blame_lookup(failure: &str, error: &CodedError) -> CodedError {
 
 /// Explains that a node may be running although its port seems closed.
 fn with_ipv6_hint(mut error: CodedError, addrs: &[SocketAddr]) -> CodedError {
-    if error.code() == ErrorCode::NotListening && addrs.iter().all(SocketAddr::is_ipv6) {
+    if error.code == ErrorCode::NotListening && addrs.iter().all(SocketAddr::is_ipv6) {
         error.text += ". If the node is running, it must listen on [::], not 0.0.0.0, because the \
             address is IPv6 only";
     }
@@ -184,7 +184,7 @@ async fn secure(
                 .with_message(format!("no TLS handshake within {CONNECT_TIMEOUT:?}"))),
         };
     match connected {
-        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.code()) => {
+        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.code) => {
             Ok(PeerStream::plaintext(connect_addr(addr).await?.0))
         }
         connected => connected,

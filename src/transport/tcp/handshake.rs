@@ -24,13 +24,7 @@ use tokio::{
 use super::stream::{self, FrameReader, StreamError};
 use crate::{
     encoding::codec,
-    error::{
-        CodedError, ErrorCode,
-        legacy_messages::{
-            self, ACCESS_DENIED, DATA_LOST, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE,
-            TOO_MANY_CONNECTIONS,
-        },
-    },
+    error::{CodedError, ErrorCode},
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{
         Caller, HandshakeInfo, Kind, Lane, Message, Peer, Service,
@@ -166,17 +160,14 @@ where
 
     let peer_info = response.handshake_info();
     peer_info
-        .check_same_cluster(local_info)
+        .check_version()
+        .and(peer_info.check_same_cluster(local_info))
         .map_err(|reason| reason.with_prefix(format!("node {} ", welcome.node_id)))?;
     Ok(Responder { cluster_id: peer_info.cluster, disk_id: welcome.disk_id })
 }
 
-/// Decodes a `Refused` message. Older builds send no code, so it is inferred from the text.
 fn decode_rejection(rejection: &Message) -> CodedError {
-    let text = printable(&String::from_utf8_lossy(&rejection.body));
-    let code =
-        rejection.rejection_code().unwrap_or_else(|| legacy_messages::classify_handshake(&text));
-    code.with_message(text)
+    rejection.rejection_code().with_message(printable(&String::from_utf8_lossy(&rejection.body)))
 }
 
 /// Runs the server's side of the handshake, and acquires a connection permit.
@@ -197,7 +188,7 @@ where
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
             let reason = error.diagnose(None);
-            if reason.code() == ErrorCode::OneSidedTls {
+            if reason.code == ErrorCode::OneSidedTls {
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.
                 send_rejection(writer, &reason).await;
@@ -223,15 +214,17 @@ where
             let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                 send_rejection(
                     writer,
-                    &ErrorCode::Full
-                        .with_message(format!("node {} {TOO_MANY_CONNECTIONS}", identity.node_id)),
+                    &ErrorCode::Full.with_message(format!(
+                        "node {} has too many connections",
+                        identity.node_id
+                    )),
                 )
                 .await;
                 return Err(HandshakeError::Full { is_member: from.is_some() });
             };
             let welcome =
                 encode_body(&Welcome { node_id: identity.node_id, disk_id: identity.disk_id });
-            let local_info = service.passport();
+            let local_info = service.handshake_info();
             let sent = send(writer, Kind::Welcome, welcome, local_info.to_header()).await;
             sent.map(|()| AcceptedHello { from, lane, permit }).map_err(HandshakeError::Protocol)
         }
@@ -256,7 +249,7 @@ async fn admit_hello(
     })?;
     let caller = Caller {
         node: hello.from,
-        passport: handshake_info,
+        handshake_info,
         knows_disk: hello.from.is_some() && hello.disk_id.is_some(),
     };
 
@@ -266,14 +259,17 @@ async fn admit_hello(
             .is_some_and(|node| peer_identity.may_act_as(Some(&identity.cluster_name), node));
         if is_authenticated && caller.knows_disk {
             // Report the mismatch to the node, which uses it to detect split brain.
-            match (reason.code(), hello.node_id) {
-                (ErrorCode::OtherDisk, Some(_)) => service.mistaken(caller),
+            match (reason.code, hello.node_id) {
+                (ErrorCode::OtherDisk, Some(_)) => service.on_disk_id_mismatch(caller),
                 (ErrorCode::OtherNode, Some(node)) => service.on_node_id_mismatch(caller, node),
                 _ => {}
             }
         }
         return Err(reason);
     }
+
+    let caller_name = hello.from.map_or("the client ".into(), |node| format!("node {node} "));
+    handshake_info.check_version().map_err(|reason| reason.with_prefix(caller_name))?;
 
     let lane = Lane::from_byte(hello.lane);
     let lane = lane.ok_or_else(|| {
@@ -285,7 +281,7 @@ async fn admit_hello(
 
     authorize(hello.from, lane, identity, peer_identity)?;
 
-    let admitted = service.admit_explained(caller).await;
+    let admitted = service.admit(caller).await;
     admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node_id)))?;
     Ok((hello.from, lane))
 }
@@ -301,7 +297,7 @@ fn authorize(
         let role = if from.is_some() { "member" } else { "client" };
         return Err(ErrorCode::ShutOut.with_message(format!(
             "a name in the certificate is on the deny list, so the {role} {name} \
-             {ACCESS_DENIED}"
+             is denied access; see `Tls::refuse` and `Tls::only_granted`"
         )));
     }
 
@@ -316,15 +312,16 @@ fn authorize(
         // A client whose certificate has no DNS name.
         None if matches!(&peer_identity.member_scope, MemberScope::Named(names) if names.is_empty()) =>
         {
-            return Err(ErrorCode::CertificateName.with_message(format!(
-                "{NO_DNS_NAME}, so the connecting client cannot be identified"
-            )));
+            return Err(ErrorCode::CertificateName.with_message(
+                "the caller's certificate has no DNS name, so the connecting client cannot be \
+                 identified",
+            ));
         }
         None if peer_identity.rights.is_none() => {
             let name = peer_identity.name.as_deref().unwrap_or("without a name");
             return Err(ErrorCode::ShutOut.with_message(format!(
                 "the first DNS name in the certificate has not been granted access, so the client \
-                 {name} {ACCESS_DENIED}"
+                 {name} is denied access; see `Tls::refuse` and `Tls::only_granted`"
             )));
         }
         None if lane != Lane::Client && !matches!(peer_identity.member_scope, MemberScope::All) => {
@@ -340,7 +337,7 @@ fn authorize(
 /// Sends a rejection on a best-effort basis.
 async fn send_rejection<W: AsyncWrite + Unpin + Send>(writer: &mut W, reason: &CodedError) {
     let body = Bytes::copy_from_slice(reason.text.as_bytes());
-    if let Err(ended) = send(writer, Kind::Refused, body, reason.code().number()).await {
+    if let Err(ended) = send(writer, Kind::Refused, body, reason.code.number()).await {
         tracing::debug!(%ended, "failed to send the handshake rejection");
     }
 }
@@ -350,15 +347,19 @@ fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
     let EndpointId { cluster_name, node_id, disk_id } = actual;
     let accepts_any_cluster = hello.cluster_name == ANY_CLUSTER && hello.from.is_none();
     if *cluster_name != hello.cluster_name && !accepts_any_cluster {
-        let text = format!("{OTHER_CLUSTER_NAME}{cluster_name:?}, not {:?}", hello.cluster_name);
+        let text = format!(
+            "the address belongs to cluster {cluster_name:?}, not {:?}",
+            hello.cluster_name
+        );
         return Some(ErrorCode::OtherClusterName.with_message(text));
     }
     if let Some(expected) = hello.node_id
         && expected != *node_id
     {
         return Some(
-            ErrorCode::OtherNode
-                .with_message(format!("{OTHER_NODE}{node_id}, not node {expected}")),
+            ErrorCode::OtherNode.with_message(format!(
+                "the address belongs to node {node_id}, not node {expected}"
+            )),
         );
     }
     if let Some(expected) = hello.disk_id
@@ -367,7 +368,8 @@ fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
         return Some(ErrorCode::OtherDisk.with_message(format!(
             "node {node_id} has a different disk from the one recorded in the cluster membership \
              (disk ID {disk_id:016x} instead of {expected:016x}). Its address may have been \
-             reused, or its volume may not be mounted. If {DATA_LOST}, replace it under a new ID"
+             reused, or its volume may not be mounted. If its data was lost, replace it under a \
+             new ID"
         )));
     }
     None
@@ -395,12 +397,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decodes_rejections_from_older_and_newer_builds() {
+    fn rejection_has_the_code_of_its_header() {
         let code = |request| {
             let body = Bytes::from_static(b"node 2 has too many connections");
-            decode_rejection(&Message { kind: Kind::Refused, request, body }).fact
+            decode_rejection(&Message { kind: Kind::Refused, request, body }).code
         };
-        assert_eq!(code(0), ErrorCode::Full);
+        assert_eq!(code(0), ErrorCode::Refused);
         assert_eq!(code(ErrorCode::Removed.number()), ErrorCode::Removed);
         assert_eq!(code(9_999), ErrorCode::Refused);
     }

@@ -29,7 +29,7 @@ pub(super) async fn connect_any<T, F: Future<Output = Result<T, CodedError>> + S
         attempts.extend(untried.next().map(&connect));
         match TokioRuntime::timeout(ATTEMPT_DELAY, attempts.next()).await {
             Ok(Some(Ok(connection))) => return Ok(connection),
-            Ok(Some(Err(_))) if last_error.code().is_rejection() => {}
+            Ok(Some(Err(_))) if last_error.code.is_rejection() => {}
             Ok(Some(Err(error))) => last_error = error,
             Ok(None) => return Err(last_error),
             Err(_elapsed) => {}
@@ -75,7 +75,7 @@ mod tests {
             TokioRuntime::sleep(Duration::from_millis(delay_ms)).await;
             result.map_err(|code| code.with_message(""))
         });
-        (connected.await.map_err(|error| error.fact), started.elapsed().as_millis())
+        (connected.await.map_err(|error| error.code), started.elapsed().as_millis())
     }
 
     #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ use super::{
     stream::{FrameReader, StreamError},
 };
 use crate::{
-    error::{ErrorCode, legacy_display::reword},
+    error::ErrorCode,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     telemetry::metric,
     transport::{HandshakeInfo, Lane, Peer, Service, encryption::Encryption},
@@ -43,7 +43,7 @@ const BACKOFF_BASE: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How long an idle link and its connection stay open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The endpoints and settings of a link.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ impl LinkTarget {
     /// (0).
     pub(super) fn handshake_info(&self) -> HandshakeInfo {
         let service = self.service.get().and_then(Weak::upgrade);
-        service.map_or_else(|| HandshakeInfo::new(0, 0), |service| service.passport())
+        service.map_or_else(|| HandshakeInfo::new(0, 0), |service| service.handshake_info())
     }
 
     /// Returns the ID of the cluster that the node belongs to or the client uses, or 0.
@@ -199,13 +199,11 @@ async fn reconnect_loop(
             Err(reason) => reason,
         };
 
-        if logged_codes.insert(reason.code()) {
-            // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
-            let text = reword(&reason.text);
-            if is_routine(target, reason.code()) {
-                tracing::info!(%target, reason = text, "failed to connect");
+        if logged_codes.insert(reason.code) {
+            if is_routine(target, reason.code) {
+                tracing::info!(%target, reason = reason.text, "failed to connect");
             } else {
-                tracing::warn!(%target, reason = text, "failed to connect");
+                tracing::warn!(%target, reason = reason.text, "failed to connect");
             }
         }
 

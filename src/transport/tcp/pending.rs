@@ -50,7 +50,7 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Caps timeouts so that deadlines cannot overflow.
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 type ReplySender = oneshot::Sender<Result<Message, CallFailure>>;

@@ -29,7 +29,7 @@ const UNKNOWN_RATE_MAX: u32 = 2_000;
 const PER_ADDRESS_RATE_MAX: u32 = 50;
 
 /// How long an address stays known after a successful authentication.
-pub(super) const KNOWN_ADDRESS_TTL: Duration = Duration::from_secs(60 * 60);
+pub(super) const KNOWN_ADDRESS_TTL: Duration = Duration::from_hours(1);
 
 /// Maximum number of tracked addresses.
 const ADDRESSES_MAX: usize = 4_096;

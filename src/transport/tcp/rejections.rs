@@ -114,7 +114,7 @@ mod tests {
         let few_files = reject(ConnectionLimit::Clients { effective: 20, configured: 30 });
         assert!(few_files.text.contains("limit on open files allows only 20"), "{few_files}");
         let full = reject(ConnectionLimit::Clients { effective: 30, configured: 30 });
-        assert!(full.fact == ErrorCode::Full && full.text.contains("connections_max"), "{full}");
+        assert!(full.code == ErrorCode::Full && full.text.contains("connections_max"), "{full}");
         TokioRuntime::sleep(WARNING_TTL).await;
         reject(ConnectionLimit::Handshakes);
         let handshakes = reject(ConnectionLimit::Handshakes);

@@ -225,6 +225,8 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::transport::{Kind, Message, wire::FRAME_BYTES_MAX};
 
@@ -233,7 +235,7 @@ mod tests {
     async fn buffer_grows_only_as_bytes_arrive() {
         let input = [&u32::try_from(FRAME_BYTES_MAX).unwrap().to_le_bytes()[..], &[0; 4]].concat();
         let mut reader = FrameReader::new(&input[..], FRAME_BYTES_MAX);
-        assert!(matches!(reader.next().await, Err(StreamError::Closed)));
+        assert_matches!(reader.next().await, Err(StreamError::Closed));
         assert!(reader.buffer.capacity() <= 4 * READ_BYTES, "{}", reader.buffer.capacity());
     }
 

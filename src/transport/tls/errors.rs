@@ -1,7 +1,6 @@
 //! Translates rustls errors into error codes and messages for operators.
 //!
-//! rustls reports which check failed, but an operator needs to know what to change. Older builds
-//! match on some of these phrases, so those listed in `error::legacy_messages` must stay verbatim.
+//! rustls reports which check failed, but an operator needs to know what to change.
 
 use std::io;
 
@@ -93,11 +92,9 @@ pub(super) fn validity_problem(error: &Error) -> Option<&'static str> {
 /// Explains a failed outbound handshake.
 pub(super) fn explain_outbound(error: &io::Error, trust: TrustModel) -> CodedError {
     match rustls_error(error) {
-        Some(Error::InvalidCertificate(reason)) => {
-            explain_certificate(reason, trust).with_prefix("the other side: ")
-        }
+        Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, trust),
         Some(Error::AlertReceived(_)) => ErrorCode::OtherSecret.with_message(
-            "the other side does not accept this one's secret or certificate. Check the remote \
+            "the peer rejected the local secret or certificate. Check the remote \
              node's log for the reason",
         ),
         Some(Error::InvalidMessage(_)) => {
@@ -164,7 +161,7 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Explains why a certificate was rejected. In the messages, "it" is the certificate's holder.
+/// Explains why a certificate was rejected.
 ///
 /// `ErrorCode::OtherSecret` stands for any untrusted issuer, even if no shared secret is used.
 fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedError {
@@ -174,45 +171,45 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
             if trust == TrustModel::Secret =>
         {
             ErrorCode::OtherSecret.with_message(
-                "it has another secret, or a certificate of another authority. Both ends of the \
-                 connection must share one secret, or trust each other's CA",
+                "the peer has a different secret, or a certificate from an untrusted CA. Both ends \
+                 of the connection must share one secret, or trust each other's CA",
             )
         }
         CertificateError::UnknownIssuer => ErrorCode::OtherSecret.with_message(
-            "its certificate was issued by an untrusted CA, or its certificate file lacks the \
+            "the peer's certificate was issued by an untrusted CA, or its certificate file lacks the \
                          intermediate certificate",
         ),
         CertificateError::BadSignature => ErrorCode::OtherSecret.with_message(
-            "its certificate was issued by a different CA with the same name, or the CA's RSA key \
+            "the peer's certificate was issued by a different CA with the same name, or the CA's RSA key \
                          is shorter than 2048 bits",
         ),
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
             invalid(&format!(
-                "its certificate has an unsupported signature algorithm. The CA must use SHA-256 \
+                "the peer's certificate has an unsupported signature algorithm. The CA must use SHA-256 \
                  or stronger, and its key must be {SUPPORTED_KEYS}"
             ))
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            invalid("its certificate or an intermediate has expired, or a clock is wrong")
+            invalid("the peer's certificate or an intermediate has expired, or a clock is wrong")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            invalid("its certificate is not valid yet, or a clock is wrong")
+            invalid("the peer's certificate is not valid yet, or a clock is wrong")
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            let text = format!("its certificate does not have the host that was called: {reason}");
+            let text = format!("the peer's certificate does not match the host name: {reason}");
             ErrorCode::CertificateName.with_message(text)
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             invalid(
-                "its certificate has the wrong extended key usage; a node needs both serverAuth \
+                "the peer's certificate has the wrong extended key usage; a node needs both serverAuth \
                          and clientAuth",
             )
         }
         other if is_webpki_error(other, &webpki::Error::CaUsedAsEndEntity) => {
-            invalid("its certificate is a CA certificate (CA:TRUE); use a leaf certificate")
+            invalid("the peer's certificate is a CA certificate (CA:TRUE); use a leaf certificate")
         }
-        other => invalid(&format!("its certificate is invalid: {other}")),
+        other => invalid(&format!("the peer's certificate is invalid: {other}")),
     }
 }
 

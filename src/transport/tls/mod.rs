@@ -62,7 +62,7 @@ pub use self::secret::Secret;
 const RELOAD_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 5_000 });
 
 /// How often an open connection is verified if no file has changed, to detect expiry.
-const REVERIFY_INTERVAL: Duration = Duration::from_secs(60);
+const REVERIFY_INTERVAL: Duration = Duration::from_mins(1);
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -411,12 +411,7 @@ impl Encryption for Tls {
             })?;
 
             let peer_chain = to_owned_chain(stream.get_ref().1.peer_certificates());
-            let mut identity = configs.verify_client(&peer_chain, &self.access)?;
-            if self.allow_plaintext {
-                // Client names are replicated with their commands. While plaintext is allowed, some
-                // members may still run a build that cannot decode them, so drop the name.
-                identity.name = None;
-            }
+            let identity = configs.verify_client(&peer_chain, &self.access)?;
 
             let (read, write) = split(stream);
             let halves = StreamHalves {

@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     storage::{MemoryDisk, MemoryLog},
     transport::{
-        CallError, Kind, Lane, Message, Peer, Service, Transport, audit,
+        CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport, audit,
         encryption::member_name,
         rpc::{self, AdminRequest},
         tcp::{NodeOptions, TcpTransport},
@@ -71,9 +71,9 @@ async fn start_server(tls: Option<Tls>) -> (TcpTransport, Arc<dyn Service>, Peer
 
 async fn call(from: &TcpTransport, to: &Peer, lane: Lane, kind: Kind) -> Result<(), String> {
     let request = Message { kind, request: 7, body: "x".into() };
-    match from.call(to, lane, request, LONG_TIMEOUT).await {
+    match from.call(0, to, lane, request, LONG_TIMEOUT).await {
         Ok(reply) => rpc::read_reply::<()>(&reply).map_err(|error| error.to_string()),
-        Err(CallError::NotSent { reason, .. }) => Err(reason),
+        Err(RpcError { error: CallError::NotSent { reason, .. }, .. }) => Err(reason),
         Err(lost) => panic!("{lost}"),
     }
 }
@@ -242,7 +242,7 @@ async fn rotation_closes_outbound_connections() {
     for _ in 0..600 {
         let request = Message { kind: Kind::Append, request: 7, body: "x".into() };
         // A request in flight when the connection closes is lost.
-        if leader.call(&to, Lane::Log, request, LONG_TIMEOUT).await.is_err() {
+        if leader.call(0, &to, Lane::Log, request, LONG_TIMEOUT).await.is_err() {
             return assert_rejected(
                 call(&leader, &to, Lane::Log, Kind::Append).await,
                 "another secret",
@@ -339,7 +339,7 @@ async fn audit_log_attributes_admin_operations() {
         for _ in 0..if name == "ops.example" { 1 } else { 100 } {
             let body = codec::encode(&AdminRequest::Remove { node: 3 }).into();
             let request = Message { kind: Kind::Admin, request: 7, body };
-            client.call(&to, Lane::Client, request, LONG_TIMEOUT).await.unwrap();
+            client.call(0, &to, Lane::Client, request, LONG_TIMEOUT).await.unwrap();
             assert_eq!(write(&client, &to).await.is_ok(), name == "ops.example");
         }
     }
@@ -369,11 +369,11 @@ async fn refused_member_is_blocked_in_both_directions() {
     call(&node(2, Some(files(2))), &to, Lane::Log, Kind::Append).await.unwrap();
     assert_rejected(
         call(&node(3, Some(files(3))), &to, Lane::Log, Kind::Append).await,
-        "the member node-3.bells is not let in",
+        "the member node-3.bells is denied access",
     );
     assert_rejected(
         write(&client(Some(files(3))), &to).await,
-        "the client node-3.bells is not let in",
+        "the client node-3.bells is denied access",
     );
     let leader = node(2, Some(files(2).refuse("node-1.bells")));
     assert_rejected(call(&leader, &to, Lane::Log, Kind::Append).await, "`Tls::refuse` blocks here");
@@ -405,7 +405,7 @@ async fn chain_order_is_ignored_and_errors_are_explained() {
     assert!(log.text().contains("does not cover this node's host 127.0.0.1"), "{}", log.text());
     assert!(tls.warnings().is_empty(), "others may call it by another name");
     let app = client(Some(ours.sign("app", &["app.example"], 2999)));
-    assert_rejected(write(&app, &to).await, "does not have the host that was called");
+    assert_rejected(write(&app, &to).await, "does not match the host name");
     while !log.text().contains("does not cover the host that the peer connected to") {
         TokioRuntime::sleep(RELOAD_INTERVAL).await;
     }
@@ -444,12 +444,12 @@ async fn deny_list_and_allow_list_reject_clients() {
     write(&client("app.example"), &to).await.unwrap();
     assert_rejected(
         write(&client("left.example"), &to).await,
-        "the client left.example is not let in",
+        "the client left.example is denied access",
     );
     let strict = server().grant("app.example", Rights::Write).only_granted();
     let (_strict, _its_service, to) = start_server(Some(strict)).await;
     write(&client("app.example"), &to).await.unwrap();
-    assert_rejected(write(&client("other.example"), &to).await, "other.example is not let in");
+    assert_rejected(write(&client("other.example"), &to).await, "other.example is denied access");
     let member = node(2, Some(ours.sign("two", &["node-2.bells"], 2999)));
     call(&member, &to, Lane::Log, Kind::Append).await.unwrap();
     for nameless in [Tls::from(Secret::generate()), server().also_plain()] {
@@ -527,7 +527,7 @@ async fn invalid_certificates_are_rejected_with_reason() {
     let (_elsewhere, _its_service, elsewhere) =
         start_server(Some(ours.sign("else", &["else.example", "node-1.bells"], 2999))).await;
     let app = client(Some(ours.sign("app", &["app.example"], 2999)));
-    assert_rejected(write(&app, &elsewhere).await, "does not have the host that was called");
+    assert_rejected(write(&app, &elsewhere).await, "does not match the host name");
 }
 
 /// Returns a node's settings, whose files have changed since it loaded the returned configuration.

@@ -9,7 +9,7 @@ use webpki::{EndEntityCert, KeyUsage};
 const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
 /// The expiry warning appears at most this long before the certificate expires.
-const EXPIRY_WARNING_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const EXPIRY_WARNING_MAX: Duration = Duration::from_hours(7 * 24);
 
 /// The DER encoding of the object identifier 2.5.4.3.
 const COMMON_NAME_OID: [u8; 5] = [6, 3, 0x55, 4, 3];

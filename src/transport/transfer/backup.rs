@@ -31,7 +31,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const STREAMS_MAX: usize = 4;
 
 /// How long an idle download stays open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long a download must be idle, at least, before a new one may replace it.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
@@ -125,10 +125,7 @@ fn interrupted() -> Error {
 }
 
 pub(crate) fn snapshot_read_error(error: &io::Error) -> Error {
-    Error::from_coded(
-        Error::Unavailable,
-        CodedError::from_io(error).with_prefix("cannot read the snapshot: "),
-    )
+    Error::Unavailable(CodedError::from_io(error).with_prefix("cannot read the snapshot: "))
 }
 
 impl<R: Runtime> Default for BackupStreams<R> {
@@ -241,10 +238,7 @@ pub(crate) async fn save<R: Runtime>(
     fetch: FetchChunk<'_>,
 ) -> Result<Backup, Error> {
     let write_error = |e: io::Error| {
-        Error::from_coded(
-            Error::Refused,
-            CodedError::from_io(&e).with_prefix("the backup was not written: "),
-        )
+        Error::Refused(CodedError::from_io(&e).with_prefix("the backup was not written: "))
     };
 
     // Create the file first, so that a bad path fails before a snapshot is taken.

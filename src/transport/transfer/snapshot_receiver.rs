@@ -220,8 +220,5 @@ pub(crate) fn reject_snapshot<R: Runtime>(
         );
         warnings.raise(WarningKind::DiskFull, text);
     }
-    Error::from_coded(
-        Error::Refused,
-        CodedError::from_io(error).with_prefix("failed to receive the snapshot: "),
-    )
+    Error::Refused(CodedError::from_io(error).with_prefix("failed to receive the snapshot: "))
 }

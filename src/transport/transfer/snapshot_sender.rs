@@ -27,7 +27,7 @@ use crate::{
     runtime::{Instant, Runtime, Select2, low_priority, sync::Mutex},
     storage::{SnapshotFile, SnapshotReader},
     transport::{
-        CallError, Kind, Lane, Message, Peer, Transport,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport,
         rpc::{self, Rpc, SnapshotChunk},
     },
     why::warnings::{WarningKind, Warnings},
@@ -76,7 +76,7 @@ pub(crate) fn warn_corrupt_snapshot<R: Runtime>(warnings: &Warnings<R>, corrupti
 }
 
 /// Minimum interval between rebuilds, because each failed attempt may fill the disk.
-const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
+const REBUILD_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Rate-limits the rebuilding of a corrupt snapshot. Holds the time of the last rebuild.
 #[derive(Debug)]
@@ -151,7 +151,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             chunk_timeout: config.append_timeout,
             verify_first: true,
         };
-        this.probe().await?;
+        this.probe().await.map_err(|failure| failure.error)?;
         Ok(this)
     }
 
@@ -210,7 +210,8 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let message = Message { kind: Kind::Snapshot, request: cluster_id.into(), body };
 
             let sent_at = R::Instant::now();
-            let Delivery::Replied(reply) = self.send_chunk(&message, offset == total).await? else {
+            let delivery = self.send_chunk(&message, offset == total).await;
+            let Delivery::Replied(reply) = delivery.map_err(|failure| failure.error)? else {
                 chunk_size.on_lost();
                 continue;
             };
@@ -236,7 +237,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     }
 
     /// Sends a chunk, retrying until there is a response or the retry window closes.
-    async fn send_chunk(&mut self, chunk: &Message, is_last: bool) -> Result<Delivery, CallError> {
+    async fn send_chunk(&mut self, chunk: &Message, is_last: bool) -> Result<Delivery, RpcError> {
         let Config { snapshot_timeout, append_timeout, .. } = *self.config;
         let first_attempt = R::Instant::now();
         let retry_window =
@@ -246,7 +247,13 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         loop {
             let sent_at = R::Instant::now();
             let timeout = if is_last { snapshot_timeout } else { self.chunk_timeout };
-            let call = self.transport.call(self.peer, Lane::Snapshot, chunk.clone(), timeout);
+            let call = self.transport.call(
+                ANY_CLUSTER_ID,
+                self.peer,
+                Lane::Snapshot,
+                chunk.clone(),
+                timeout,
+            );
             // The last chunk is acknowledged only after the installation, which may be slow. Probe
             // the peer meanwhile, to notice if it dies.
             let reply = if is_last {
@@ -285,7 +292,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     }
 
     /// Probes the peer until a probe fails, recording the time of each success in `last_contact`.
-    async fn wait_until_unreachable(&self, last_contact: &mut R::Instant) -> CallError {
+    async fn wait_until_unreachable(&self, last_contact: &mut R::Instant) -> RpcError {
         loop {
             R::sleep(self.config.append_timeout).await;
             match self.probe().await {
@@ -296,10 +303,10 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     }
 
     /// Checks that the peer is reachable. Uses the control lane, so as not to queue behind a chunk.
-    async fn probe(&self) -> Result<(), CallError> {
+    async fn probe(&self) -> Result<(), RpcError> {
         let probe = rpc::Probe(None).with_header(0);
         self.transport
-            .call(self.peer, Lane::Control, probe, self.config.append_timeout)
+            .call(ANY_CLUSTER_ID, self.peer, Lane::Control, probe, self.config.append_timeout)
             .await
             .map(drop)
     }

@@ -1,56 +1,46 @@
-//! Tests that versioned replies are compatible with every older protocol version.
-//!
-//! The rows spell out each version's fields independently of the production types. Never change a
-//! released row; add a row for a new field.
+//! Pins the bytes of the versioned replies, independently of the production types.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
 use super::*;
 use crate::{
+    encoding::payload::Encoding,
     error::ErrorCode,
     status::{
         eventual::{BlockedOn, ReplicaId},
         strong::{Member, Role},
     },
-    storage::PreviousCluster,
+    storage::{Peers, PreviousCluster},
     transport::protocol_version::{
         REQUEST_HEADER, may_be_from_cluster, request_header_with_cluster,
     },
     types::{ids::LogId, time::Time},
 };
 
-/// A protocol version, the encoded test values of the fields that it added, and their defaults.
-struct VersionRow(u16, Vec<u8>, Vec<u8>);
-
-fn row<T: Serialize>(format: u16, value: T, fallback: T) -> VersionRow {
-    VersionRow(format, codec::encode(&value), codec::encode(&fallback))
+/// Checks that the oldest supported requester receives `expected`, and that such a reply decodes.
+fn assert_encodes_as<T: Versioned + Debug + PartialEq>(value: T, expected: impl Serialize) {
+    let value = Ok(value);
+    let expected = codec::encode(&Ok::<_, ()>(expected));
+    for header in [0, pack_versions(PROTOCOL_VERSION_MIN, 0)] {
+        let reply = reply(header, &value);
+        assert_eq!(reply.versions().reply, PROTOCOL_VERSION_MIN);
+        assert_eq!(reply.body, expected);
+        assert_eq!(read_reply(&reply), value);
+    }
 }
 
-/// Checks that each version receives exactly the fields it knows, and that its replies decode.
-fn assert_compatible<T: Versioned + Debug + PartialEq>(new: T, rows: &[VersionRow]) {
-    let new = Ok(new);
-    // Include a requester from a future version.
-    for peer_version in 0..=PROTOCOL_VERSION + 1 {
-        let format = peer_version.min(PROTOCOL_VERSION);
-        let known = rows.iter().filter(|row| row.0 <= format).flat_map(|row| &row.1);
-        let known: Vec<u8> = known.copied().collect();
-        let defaults = rows.iter().filter(|row| row.0 > format).flat_map(|row| &row.2);
-        let read: Vec<u8> = known.iter().chain(defaults).copied().collect();
-
-        let header = if peer_version == 0 { 0 } else { pack_versions(peer_version, 0) };
-        let to_old = reply(header, &new);
-        assert_eq!(to_old.versions().reply, format);
-        assert_eq!(
-            to_old.body,
-            [&codec::encode(&Ok::<(), ()>(()))[..], &known].concat(),
-            "{format}"
-        );
-
-        let from_old = Message { request: pack_versions(PROTOCOL_VERSION, format), ..to_old };
-        let value = read_reply::<T>(&from_old).unwrap();
-        assert_eq!(codec::encode(&value), read, "{value:?} of format {format}");
+#[test]
+fn reply_omits_the_fields_that_the_requester_lacks() {
+    #[derive(Serialize, serde::Deserialize)]
+    struct Grown {
+        old: u8,
+        new: u8,
     }
-    assert_eq!(read_reply(&reply(REQUEST_HEADER, &new)), new);
+    added_fields! { Grown { 1000 new = 0; } }
+
+    let body = |version| reply(pack_versions(version, 0), &Ok(Grown { old: 1, new: 2 })).body;
+    assert_eq!(body(999), codec::encode(&Ok::<_, ()>(1_u8)));
+    assert_eq!(body(1000), codec::encode(&Ok::<_, ()>((1_u8, 2_u8))));
 }
 
 #[test]
@@ -72,7 +62,7 @@ fn request_header_carries_cluster_tag() {
 }
 
 #[test]
-fn status_is_compatible_with_all_versions() {
+fn status_encoding_is_stable() {
     let id = |term, index| Some(LogId { term, index });
     let member = |addr: &str, disk| Member { addr: addr.into(), disk };
     let new = Status {
@@ -121,24 +111,13 @@ fn status_is_compatible_with_all_versions() {
         vec![(16, 17)],
         (Some(18), 19, 20, 21, Some(22), Some("f")),
     );
-    assert_compatible(
-        new,
-        &[
-            row(0, first.clone(), first),
-            row(1, vec!["w"], vec![]),
-            row(3, (Some(0_u32), 23_u32), (Some(1), 0)),
-            row(5, Some(24_u8), None),
-            row(8, Some(25_u64), None),
-            row(11, vec![26_u64], vec![]),
-            row(13, vec![(27_u64, 28_u64)], vec![]),
-            row(15, Some(29_u32), None),
-            row(16, Some(30_u32), None),
-        ],
-    );
+    let versions = (Some(0_u32), 23_u32, Some(24_u8), Some(25_u64));
+    let rest = (vec![26_u64], vec![(27_u64, 28_u64)], Some(29_u32), Some(30_u32));
+    assert_encodes_as(new, (first, vec!["w"], versions, rest));
 }
 
 #[test]
-fn node_info_is_compatible_with_all_versions() {
+fn node_info_encoding_is_stable() {
     let new = NodeInfo {
         disk_id: 1,
         initialized: true,
@@ -165,29 +144,15 @@ fn node_info_is_compatible_with_all_versions() {
         disk_room: Some(32),
     };
     let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
-    assert_compatible(
-        new,
-        &[
-            row(0, first.clone(), first),
-            row(2, (6_u64, vec![(7_u64, "p")], 8_u64, true), (0, vec![], 0, false)),
-            row(3, (Some(9_u32), true), (None, false)),
-            row(4, Some(10_u64), None),
-            row(
-                5,
-                (Some((11_u64, vec![(13_u64, ("m", 14_u64))])), Some(vec![(15_u64, "n")])),
-                (None, None),
-            ),
-            row(9, Some(16_u64), None),
-            row(9, true, false),
-            row(10, Some((17_u64, 18_u64, 19_u64)), None),
-            row(11, (30_u16, Some(31_u64), true), (0, None, false)),
-            row(17, Some(32_u64), None),
-        ],
-    );
+    let cluster = (6_u64, vec![(7_u64, "p")], 8_u64, true, Some(9_u32), true, Some(10_u64));
+    let recovery = (Some((11_u64, vec![(13_u64, ("m", 14_u64))])), Some(vec![(15_u64, "n")]));
+    let schemas = Some((17_u64, 18_u64, 19_u64));
+    let rest = (Some(16_u64), true, schemas, 30_u16, Some(31_u64), true, Some(32_u64));
+    assert_encodes_as(new, (first, cluster, recovery, rest));
 }
 
 #[test]
-fn eventual_status_is_compatible_with_all_versions() {
+fn eventual_status_encoding_is_stable() {
     let new = EventualStatus {
         cluster: "c".into(),
         id: 1,
@@ -224,24 +189,12 @@ fn eventual_status_is_compatible_with_all_versions() {
         [5_u64, 6, 7, 8, 9],
         (vec![(10_u64, 11_u64)], -12_i64, Some(13_u64), Some("f")),
     );
-    let (nothing, members) = (Vec::<(u64, &str)>::new(), vec![(15_u64, "m")]);
-    let defaults = (0_u32, nothing, 0_u64, 0_u64, None::<(u64, u64)>, 0_u64, None::<&str>);
-    let values = (14_u32, members, 16_u64, 17_u64, Some((18_u64, 19_u64)), 20_u64, Some("o"));
-    assert_compatible(
-        new,
-        &[
-            row(0, first.clone(), first),
-            row(3, Some(0_u32), Some(1)),
-            row(6, values, defaults),
-            row(7, vec!["w"], vec![]),
-            row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
-            row(11, vec![21_u64], vec![]),
-            row(13, vec![(22_u64, 23_u64)], vec![]),
-            row(15, (Some(24_u32), 25_u64), (None, 0)),
-            row(16, Some(26_u32), None),
-            row(18, Some((None::<&str>, [vec![""; 0], vec![]], 0_u64, true, false)), None),
-        ],
-    );
+    let members = (Some(0_u32), 14_u32, vec![(15_u64, "m")]);
+    let progress = (16_u64, 17_u64, Some((18_u64, 19_u64)), 20_u64, Some("o"));
+    let faults = (vec!["w"], vec!["full"], Some("disk-full"));
+    let rest = (vec![21_u64], vec![(22_u64, 23_u64)], Some(24_u32), 25_u64, Some(26_u32));
+    let tls = Some((None::<&str>, [vec![""; 0], vec![]], 0_u64, true, false));
+    assert_encodes_as(new, (first, members, progress, faults, rest, tls));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::{
-    error::legacy_messages::{DIVERGED, ENTRIES_LOST},
     status::{
         report::{MemberWarning, Recovery, SnapshotSendFailure},
         strong::{Member, Role},
@@ -116,6 +115,11 @@ fn causes(reports: &[Report], unreachable: &[(u64, UnreachableMember)]) -> Vec<C
 
 fn top_finding(reports: &[Report], unreachable: &[(u64, UnreachableMember)]) -> Finding {
     diagnose(reports, &unreachable.iter().cloned().collect()).swap_remove(0)
+}
+
+fn diverge(report: &mut Report) {
+    report.status.fault = Some("after entry 9, the state here differs".into());
+    report.fault_fact = Some(ErrorCode::Diverged);
 }
 
 #[test]
@@ -250,6 +254,7 @@ fn reports_full_disk_before_and_after_stop() {
     reports[1].disk_free_bytes = Some(9 << 20);
     assert_eq!(causes(&reports, &[]), [Cause::FullDisk]);
     reports[1].status.fault = Some("append: No space left on device (os error 28)".into());
+    reports[1].fault_fact = Some(ErrorCode::DiskFull);
     assert_eq!(causes(&reports, &[]), [Cause::FullDisk]);
     assert!(top_finding(&reports, &[]).summary.contains("has stopped"));
 }
@@ -257,7 +262,7 @@ fn reports_full_disk_before_and_after_stop() {
 #[test]
 fn keeps_a_diverged_member_while_the_others_disagree() {
     let mut reports = healthy();
-    reports[2].status.fault = Some(format!("after entry 9, the state here differs; {DIVERGED}"));
+    diverge(&mut reports[2]);
     let text = "node 2 differs from node 1";
     reports[1].troubles.push(MemberWarning { cause: Cause::StateDiffers, text: text.into() });
 
@@ -283,11 +288,11 @@ fn leaders_without_a_common_disk_are_two_clusters() {
 fn forced_recovery_is_advised_only_if_diverged_voters_leave_no_majority() {
     let mut reports = healthy();
     clear_leader(&mut reports);
-    reports[1].status.fault = Some(DIVERGED.into());
+    diverge(&mut reports[1]);
     let next = top_finding(&reports[..2], &[down(3)]).next;
     assert!(!next.contains("force a recovery"), "node 3 only has to be started: {next}");
 
-    reports[2].status.fault = Some(DIVERGED.into());
+    diverge(&mut reports[2]);
     let next = top_finding(&reports, &[]).next;
     assert!(next.contains("force a recovery") && next.contains("`diverged`"), "{next}");
 }
@@ -295,7 +300,7 @@ fn forced_recovery_is_advised_only_if_diverged_voters_leave_no_majority() {
 #[test]
 fn reports_stop_reason() {
     let mut reports = healthy();
-    reports[2].status.fault = Some(format!("after entry 9, the state here differs; {DIVERGED}"));
+    diverge(&mut reports[2]);
     assert_eq!(causes(&reports, &[]), [Cause::StateDiffers]);
     reports[2].status.fault = Some("the state machine panicked: index out of bounds".into());
     assert_eq!(causes(&reports, &[]), [Cause::NodeStopped]);
@@ -305,14 +310,15 @@ fn reports_stop_reason() {
 #[test]
 fn peers_report_stop_reason_of_exited_node() {
     let mut reports = healthy()[..2].to_vec();
-    let mut causes_for = |reason: &str| {
-        reports[0].last_words.insert(3, reason.into());
+    let mut causes_for = |code| {
+        reports[0].last_words.insert(3, "it has stopped".into());
+        reports[0].last_facts.insert(3, code);
         causes(&reports, &[down(3)])
     };
-    assert_eq!(causes_for("append: No space left on device (os error 28)"), [Cause::FullDisk]);
-    assert_eq!(causes_for(&format!("the state here differs; {DIVERGED}")), [Cause::StateDiffers]);
-    assert_eq!(causes_for("input/output error while syncing"), [Cause::NodeStopped]);
-    assert_eq!(causes_for(&format!("node 3 {ENTRIES_LOST}, 2.7 among them")), [Cause::CopiedDisk]);
+    assert_eq!(causes_for(ErrorCode::DiskFull), [Cause::FullDisk]);
+    assert_eq!(causes_for(ErrorCode::Diverged), [Cause::StateDiffers]);
+    assert_eq!(causes_for(ErrorCode::Unknown), [Cause::NodeStopped]);
+    assert_eq!(causes_for(ErrorCode::EntriesLost), [Cause::CopiedDisk]);
     // The old reason is ignored once the node responds again.
     let mut back = healthy();
     back[0].last_words.insert(3, "input/output error while syncing".into());
@@ -328,6 +334,7 @@ fn lost_disk_is_not_a_broken_link() {
         report.heard = heard;
         if report.status.id != 3 {
             report.ways.insert(3, Err(refusal.into()));
+            report.way_facts.insert(3, ErrorCode::OtherDisk);
         }
     }
     reports[2].status.applied = None;
@@ -370,16 +377,6 @@ fn restart_is_not_a_second_process() {
     // A clone of a whole machine may even advertise the same address.
     let cloned = diagnosis(1, 60_000).merge(diagnosis(2, 60_000));
     assert_eq!(cloned.findings[0].summary, "Node 2 responds from two processes.");
-}
-
-#[test]
-fn older_builds_are_told_apart_by_the_cluster_id_of_their_handshake() {
-    let diagnosis = |cluster_id| why(&healthy(), &[]).with_cluster_id(cluster_id);
-
-    assert_eq!(diagnosis(7).merge(diagnosis(7)).merge(diagnosis(0)).findings, []);
-
-    let merged = diagnosis(7).merge(diagnosis(8));
-    assert_eq!((merged.findings[0].cause, merged.others.len()), (Cause::TwoClusters, 3));
 }
 
 #[test]
@@ -439,25 +436,6 @@ fn distant_learner_is_not_a_slow_network() {
         report.ways.insert(4, Ok(300_000));
     }
     assert_eq!(causes(&reports, &[]), []);
-}
-
-/// Older builds give the recovery setting only in a warning, from which it must be extracted.
-#[test]
-fn extracts_recovery_setting_from_legacy_warning() {
-    let mut reports = healthy()[..2].to_vec();
-    for (report, last) in reports.iter_mut().zip(["5.899", "5.900"]) {
-        report.status.role = Role::Follower;
-        report.status.leader = None;
-        let warning =
-            format!("no leader, ..; start one survivor with SIXBELLS_RECOVER=3,4,5@{last}");
-        report.status.warnings = vec![warning];
-        let another = report.status.voters[&1].clone();
-        report.status.voters.extend([4, 5].map(|node| (node, another.clone())));
-    }
-    let found = top_finding(&reports, &[down(3), down(4), down(5)]);
-    assert_eq!(found.cause, Cause::NoMajority);
-    let advice = "restart node 2 with SIXBELLS_RECOVER=3,4,5@5.900";
-    assert!(found.evidence.last().unwrap().ends_with(advice), "{found:?}");
 }
 
 #[test]
@@ -558,6 +536,8 @@ fn advises_new_peers_when_all_addresses_change() {
     for report in &mut reports {
         report.moved_to = Some(format!("10.0.0.{}:8001", report.status.id));
         report.ways.values_mut().for_each(|rtt| *rtt = Err("Connection refused".into()));
+        report.way_facts =
+            report.ways.keys().map(|node| (*node, ErrorCode::NotListening)).collect();
         report.heard.clear();
     }
     assert_eq!(causes(&reports, &[]), [Cause::NoMajority]);
@@ -825,10 +805,8 @@ fn forced_recovery_advice_warns_of_data_loss_before_giving_the_setting() {
     let last = LogId { term: 5, index: 900 };
     survivor[0].recovery = Some(Recovery { lost: vec![1, 3], last });
     let advice = top_finding(&survivor, &[down(1), down(3)]).evidence.pop().unwrap();
-    let (before, _) = advice.split_once(legacy_messages::RECOVERY_HINT_PREFIX).unwrap();
+    let (before, _) = advice.split_once("SIXBELLS_RECOVER=1,3@5.900").unwrap();
     assert!(before.contains("can lose acknowledged writes"), "{advice}");
-    // Nodes send this text as a warning too, and older builds parse the setting out of it.
-    assert_eq!(legacy_messages::parse_recovery_hint(&advice), Some((vec![1, 3], last)));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! and clusters whose members change.
 
 use std::{
+    assert_matches,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
@@ -71,14 +72,11 @@ async fn oversized_messages_fail_without_retries() {
     client.write((0, String::new())).await.unwrap();
 
     let error = client.read(Some(TOO_LONG)).await.unwrap_err();
-    assert!(matches!(&error, Error::TooLarge(_)), "{error}");
+    assert_matches!(&error, Error::TooLarge(_));
     assert_eq!(OVERSIZED_RESULTS.load(Relaxed), 1, "the query is not retried");
 
     let error = client.write((0, "x".repeat(2 << 20))).await.unwrap_err();
-    assert!(
-        matches!(&error, Error::TooLarge(reason) if reason.contains("command_bytes_max")),
-        "{error}"
-    );
+    assert_matches!(&error, Error::TooLarge(reason) if reason.text.contains("command_bytes_max"));
 
     let error = client.write((TOO_LONG, String::new())).await.unwrap_err();
     assert_eq!((error.code(), error.is_definite()), (ErrorCode::CarriedOut, false), "{error}");
@@ -236,7 +234,7 @@ async fn every_request_reports_client_misconfiguration() {
         admin.remove(2).await.unwrap_err(),
         admin.trace(&"1".repeat(32)).await.unwrap_err(),
     ] {
-        let cause = r#"this is cluster "sixbells", not "shop""#;
+        let cause = r#"the address belongs to cluster "sixbells", not "shop""#;
         assert!(error.is_definite() && error.to_string().contains(cause), "{error}");
     }
 

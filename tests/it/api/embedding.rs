@@ -1,6 +1,7 @@
 //! Tests the API around an embedded node: its lifecycle, closures, streams, errors and warnings.
 
 use std::{
+    assert_matches,
     future::{pending, ready},
     net::TcpListener,
     pin::pin,
@@ -36,8 +37,8 @@ async fn run_until_finishes_requests_and_ends_streams() {
         node.leadership().into_stream().count(),
     );
     assert_eq!((written, stopped), (Ok(2), Ok(())));
-    assert!(matches!(values[..], [Err(Error::Stopped(_))]), "{values:?}");
-    assert!(matches!(changes[..], [Ok(_), .., Err(Error::Stopped(_))]), "{changes:?}");
+    assert_matches!(values[..], [Err(Error::Stopped(_))], "{values:?}");
+    assert_matches!(changes[..], [Ok(_), .., Err(Error::Stopped(_))], "{changes:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,11 +177,11 @@ fn errors_say_how_to_handle_them() {
     for (error, expected) in [
         (Error::Overloaded("x".into()), (true, Some(false), 503)),
         (Error::TooLarge("x".into()), (false, Some(false), 413)),
-        (Error::Refused("x [older-release]".into()), (true, Some(false), 503)),
-        (Error::Refused("x [key-reused]".into()), (false, Some(false), 422)),
-        (Error::Unavailable("x [other-secret]".into()), (false, Some(false), 500)),
-        (Error::Unknown("x; request 7".into()), (true, None, 504)),
-        (Error::Unknown("x [carried-out]".into()), (false, Some(true), 500)),
+        (Error::Refused(ErrorCode::OlderRelease.with_message("x")), (true, Some(false), 503)),
+        (Error::Refused(ErrorCode::KeyReused.with_message("x")), (false, Some(false), 422)),
+        (Error::Unavailable(ErrorCode::OtherSecret.with_message("x")), (false, Some(false), 500)),
+        (Error::Unknown("x".into()), (true, None, 504)),
+        (Error::Unknown(ErrorCode::CarriedOut.with_message("x")), (false, Some(true), 500)),
         (Error::Stopped("x".into()), (false, None, 504)),
     ] {
         let found = (error.is_retryable(), error.was_applied(), error.http_status());

@@ -1,7 +1,7 @@
 //! Tests that sixbells can share a process: its runtimes, metrics, panic hook and working directory.
 
 use std::{
-    env,
+    assert_matches, env,
     pin::Pin,
     process,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -22,7 +22,7 @@ use crate::support::{
 };
 
 const ADD: Command = Command::Add(1, 1);
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn new_runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -323,7 +323,7 @@ async fn error_for_a_large_command_suggests_bytes() {
     let cluster = Cluster::start(1, Config::default()).await;
     let command = Command::Padding("x".repeat(cluster.config.command_bytes_max));
     let error = cluster.node(1).handle().write(command).await.unwrap_err();
-    assert!(matches!(&error, Error::TooLarge(text) if text.contains("`bytes::Bytes`")), "{error}");
+    assert_matches!(&error, Error::TooLarge(text) if text.text.contains("`bytes::Bytes`"));
     assert!(error.to_string().contains("`command_bytes_max`"), "{error}");
 }
 
@@ -336,8 +336,10 @@ async fn relative_data_dir_survives_a_change_of_directory() {
         node.handle().write(ADD).await.unwrap();
         finishes(node.snapshot()).await.unwrap();
 
-        let leave = |_, _| env::set_current_dir(env::temp_dir()).unwrap();
-        return drop(finishes(node.backup_with("backup", leave)).await.unwrap());
+        let mut backup = Box::pin(node.backup("backup"));
+        assert!(futures_util::FutureExt::now_or_never(&mut backup).is_none());
+        env::set_current_dir(env::temp_dir()).unwrap();
+        return drop(finishes(backup).await.unwrap());
     }
 
     let dir = tempfile::tempdir().unwrap();
@@ -357,5 +359,5 @@ async fn neglected_shutdown_does_not_hold_up_another() {
     let mut neglected = Box::pin(cluster.node(1).shutdown());
     assert!(neglected.as_mut().now_or_never().is_none());
     finishes(cluster.node(1).shutdown()).await;
-    assert!(matches!(cluster.node(1).handle().write(ADD).await, Err(Error::Stopped(_))));
+    assert_matches!(cluster.node(1).handle().write(ADD).await, Err(Error::Stopped(_)));
 }

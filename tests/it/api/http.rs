@@ -671,7 +671,7 @@ async fn both_listings_mark_the_commands_that_can_wait() {
     assert_eq!(listing["commands"]["clear"].get("can_wait"), None);
 
     let admin = AdminClient::connect(&cluster.addrs, "").unwrap();
-    let text = JsonClient::connect(&admin).await.unwrap().list().unwrap().to_string();
+    let text = JsonClient::connect(&admin).await.unwrap().list().to_string();
     let commands = "write clear\n  arguments  {}\n  result     null\n\
                     write set_value\n  arguments  [u64, i64]\n  result     null\n  can wait   yes\n";
     assert!(text.starts_with(commands), "{text}");

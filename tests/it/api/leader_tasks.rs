@@ -1,6 +1,7 @@
 //! Tests leader tasks (`Node::while_leading`): mutual exclusion, fencing tokens and cancellation.
 
 use std::{
+    assert_matches,
     cell::{Cell, RefCell},
     future::pending,
     pin::pin,
@@ -69,7 +70,7 @@ async fn transfer_ends_the_old_task_first_and_fences_its_writes() {
             assert_eq!(guard.write(Command::Add(7, 1)).await, Ok(sum));
             if let Some(old) = old.replace(guard.clone()) {
                 let rejected = old.write(Command::Add(7, 100)).await;
-                assert!(matches!(rejected, Err(Error::NotLeader { .. })), "{rejected:?}");
+                assert_matches!(rejected, Err(Error::NotLeader { .. }));
             }
             tokens.push(guard.token());
         }
@@ -131,7 +132,7 @@ async fn task_restarted_in_same_term_gets_higher_fencing_token() {
             let (next, guard) = wait_for_task_starts(tracker, times + 1).await;
             assert!(guard.token() > old.token(), "{} after {}", guard.token(), old.token());
             let rejected = old.write(Command::Add(7, 100)).await;
-            assert!(matches!(rejected, Err(Error::NotLeader { .. })), "{rejected:?}");
+            assert_matches!(rejected, Err(Error::NotLeader { .. }));
             guard.write(Command::Add(7, 1)).await.unwrap();
             same_term_restarts += u64::from((next, cluster.status(next).term) == (current, term));
             (current, old) = (next, guard);
@@ -276,12 +277,12 @@ async fn blocking_task_observes_loss_of_leadership() {
         };
 
         let result = tokio::join!(work, partition).0;
-        assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
+        assert_matches!(result, Err(Error::NotLeader { .. }));
 
         let late = guard
             .run_blocking(|_| -> Result<(), Error> { panic!("the work must not start") })
             .await;
-        assert!(matches!(late, Err(Error::NotLeader { .. })), "{late:?}");
+        assert_matches!(late, Err(Error::NotLeader { .. }));
     })
     .await;
 }
@@ -320,7 +321,7 @@ async fn handle_of_a_leader_task_is_not_fenced() {
         cluster.node(leader).transfer_leadership(cluster.others(leader)[0]).await.unwrap();
 
         let fenced = lead.write(Command::Add(7, 10)).await;
-        assert!(matches!(fenced, Err(Error::NotLeader { .. })), "{fenced:?}");
+        assert_matches!(fenced, Err(Error::NotLeader { .. }));
         assert_eq!(lead.handle().write(Command::Add(7, 1)).await, Ok(2));
     };
     assert!(matches!(select(pin!(task), pin!(scenario)).await, Either::Right(_)));

@@ -1,5 +1,7 @@
 //! Tests `MemoryCluster`, as an application's failover tests use it.
 
+use std::assert_matches;
+
 use sixbells::{Error, MemoryCluster};
 
 use crate::support::{Command, Ledger, eventually, sleep_secs};
@@ -18,7 +20,7 @@ async fn nodes_keep_their_log_and_snapshot_across_a_restart() {
 
     cluster.stop(1);
     cluster.stop(2);
-    assert!(matches!(cluster.leader().await, Err(Error::Unavailable(_))));
+    assert_matches!(cluster.leader().await, Err(Error::Unavailable(_)));
     for id in [3, 2, 1] {
         cluster.restart(id).await.unwrap();
     }

@@ -1,6 +1,6 @@
 //! Tests the codes and HTTP statuses of the errors that a service meets most often.
 
-use std::{pin::pin, time::Duration};
+use std::{assert_matches, pin::pin, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -59,7 +59,7 @@ async fn shutdown_leaves_only_a_write_in_doubt() {
         let read = handle.read(1).await.unwrap_err();
         let write = handle.write(Command::Add(1, 1)).await.unwrap_err();
         assert_eq!([&read, &write].map(code_and_status), [("shut-down", 503), ("shut-down", 504)]);
-        assert!(matches!((read, write), (Error::Stopped(_), Error::Stopped(_))));
+        assert_matches!((read, write), (Error::Stopped(_), Error::Stopped(_)));
     }
 }
 
@@ -112,7 +112,7 @@ async fn client_reports_a_code_without_a_quorum() {
     follower.unwrap().shutdown().await;
     let error = client.write(Command::Add(1, 1)).await.unwrap_err();
     // The code depends on which node the client tried last.
-    assert!(matches!(code_and_status(&error), ("no-leader" | "deadline", 504)), "{error:?}");
+    assert_matches!(code_and_status(&error), ("no-leader" | "deadline", 504), "{error:?}");
     assert!(error.request_id().is_some(), "{error:?}");
 
     sleep_secs(5).await;

@@ -1,7 +1,7 @@
 //! Tests exactly-once semantics with sessions and idempotency keys. A retry never takes effect
 //! twice, regardless of the client, the node or the fault.
 
-use std::{ops::Range, time::Duration};
+use std::{assert_matches, ops::Range, time::Duration};
 
 use futures_util::future::{join, join_all};
 use sixbells::{
@@ -144,7 +144,7 @@ async fn oldest_idempotency_key_is_evicted() {
     assert_eq!(cluster.converged_value(1).await, 5);
     assert!((1..=3).all(|id| cluster.status(id).idempotency_keys == 3));
     let long = handle.write_once([7; 257], Command::Add(1, 1)).await.unwrap_err();
-    assert!(matches!(long, Error::TooLarge(_)), "{long}");
+    assert_matches!(long, Error::TooLarge(_));
 }
 
 /// While all disks are stalled, 1,500 writes arrive, which exceeds one session's in-flight window.
@@ -230,7 +230,7 @@ async fn retry_after_restart_is_deduplicated() {
         let client = cluster.network.client::<TokioRuntime>("client", "sixbells");
         let to = Peer { addr: addr(leader), node: Some(leader), disk: None };
         let timeout = std::time::Duration::from_secs(5);
-        let reply = client.call(&to, Lane::Client, retry, timeout).await.unwrap();
+        let reply = client.call(0, &to, Lane::Client, retry, timeout).await.unwrap();
         assert!(
             reply.body.ends_with(b"\xff6BMP\xff\xff\xff\x0a"),
             "expected the original response: {reply:?}"
@@ -351,7 +351,7 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
 
 /// Keeps every key for a day, but only two by count.
 fn few_keys() -> Config {
-    Config { keys_max: 2, keys_time: Duration::from_secs(24 * 3_600), ..Config::default() }
+    Config { keys_max: 2, keys_time: Duration::from_hours(24), ..Config::default() }
 }
 
 /// Sends each payment through node 1, and returns the balance.

@@ -1,6 +1,6 @@
 //! Tests sharding (`Groups`) and batched writes (`write_many`).
 
-use std::{env, io, path::Path, process, time::Duration};
+use std::{assert_matches, env, io, path::Path, process, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -185,7 +185,7 @@ async fn oversized_command_does_not_fail_rest_of_batch() {
         let commands = (0..1_500)
             .map(|index| if index == 700 { (Some(key), "x".repeat(2_000)) } else { note(key) });
         let mut written = handle.write_many(commands).await;
-        assert!(matches!(written.remove(700), Err(Error::TooLarge(_))));
+        assert_matches!(written.remove(700), Err(Error::TooLarge(_)));
         assert_eq!(written, (1..1_500).map(Ok).collect::<Vec<_>>());
         assert!(handle.write_many([]).await.is_empty());
     }

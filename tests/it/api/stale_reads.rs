@@ -11,7 +11,7 @@ use sixbells::{
 use crate::support::{Cluster, Ledger, sleep_secs};
 
 /// Longer than any test takes, because a node also measures the age on the real wall clock.
-const MAX_AGE: Duration = Duration::from_secs(3_600);
+const MAX_AGE: Duration = Duration::from_hours(1);
 
 /// A follower needs no contact with the leader while its state is within the staleness bound.
 #[tokio::test(start_paused = true)]

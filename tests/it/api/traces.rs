@@ -1,7 +1,7 @@
 //! Tests requests that share a trace, and therefore a request ID. The ID appears in errors, logs
 //! and messages, but never decides an outcome.
 
-use std::{cell::Cell, future::pending, pin::pin, time::Duration};
+use std::{assert_matches, cell::Cell, future::pending, pin::pin, time::Duration};
 
 use futures_util::future::{Either, join, join_all, select};
 use sixbells::{
@@ -41,7 +41,7 @@ async fn traced_until_unblocked<T>(request: impl Future<Output = T>) -> T {
 async fn leave_in_flight(write: impl Future<Output = Result<i64, Error>>) {
     block_apply();
     let result = within_trace(TRACEPARENT, write).await;
-    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unknown(_)));
 }
 
 /// Starts three nodes whose requests time out after a second. Returns the cluster and its leader.

@@ -1,6 +1,7 @@
 //! Tests watches and the change feed, through both handles and clients.
 
 use std::{
+    assert_matches,
     pin::pin,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
@@ -116,7 +117,7 @@ async fn isolated_node_fails_its_watches() {
     // The client can still reach the isolated leader.
     cluster.isolate(leader);
     let result = local_watch.next().await;
-    assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unavailable(_)));
     let others = cluster.others(leader);
     let written = with_retries(async || {
         let written = cluster.nodes[&others[0]].handle().write_once("k", Command::Add(KEY, 1));
@@ -158,7 +159,7 @@ async fn change_feed_yields_each_command_once_in_order() {
     }
 
     let unpack = |change: Change<Ledger>| {
-        assert!(matches!(change.command, Command::Add(KEY, 1)));
+        assert_matches!(change.command, Command::Add(KEY, 1));
         (change.position, change.response)
     };
     for handle in [leader_handle, cluster.node(cluster.others(leader)[0]).handle()] {
@@ -272,8 +273,8 @@ async fn shutdown_fails_watches_and_change_feeds() {
         cluster.node(leader).shutdown().await;
     };
     let (event, change, ()) = tokio::join!(watch.next(), changes.next(), shutdown);
-    assert!(matches!(event, Err(Error::Stopped(_))), "{event:?}");
-    assert!(matches!(change, Err(Error::Stopped(_))), "{change:?}");
+    assert_matches!(event, Err(Error::Stopped(_)));
+    assert_matches!(change, Err(Error::Stopped(_)));
 }
 
 static QUERY_COUNTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
@@ -306,7 +307,7 @@ async fn identical_watch_queries_are_evaluated_once() {
     const WRITES: u64 = 50;
     let dir = tempfile::tempdir().unwrap();
     // Use a long timeout, because this test is not about speed.
-    let config = Config { request_timeout: Duration::from_secs(120), ..Config::default() };
+    let config = Config { request_timeout: Duration::from_mins(2), ..Config::default() };
     let node = Node::<Asked<0>>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
     let node = node.config(config).start().await.unwrap();
     let handle = node.handle();

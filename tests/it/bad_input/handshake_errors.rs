@@ -1,5 +1,4 @@
-//! Tests rejected handshakes over TCP. The caller receives an error code, and the message keeps the
-//! phrases that older builds parse.
+//! Tests rejected handshakes over TCP. The caller receives an error code.
 
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
@@ -22,7 +21,7 @@ impl Service for StubService {
         Box::pin(ready(Message { kind: Kind::Reply, ..request }))
     }
 
-    fn admit_explained(&self, _caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+    fn admit(&self, _caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         Box::pin(ready(self.0.clone().map_or(Ok(()), Err)))
     }
 }
@@ -45,11 +44,11 @@ async fn start_node(service: StubService) -> (TcpTransport, Peer) {
 
 async fn call(from: &TcpTransport, to: &Peer) -> Result<Message, RpcError> {
     let request = Message { kind: Kind::Status, request: 0, body: Bytes::new() };
-    from.call_explained(0, to, Lane::Client, request, Duration::from_secs(30)).await
+    from.call(0, to, Lane::Client, request, Duration::from_secs(30)).await
 }
 
 #[tokio::test]
-async fn rejection_has_error_code_and_legacy_message() {
+async fn rejection_has_error_code() {
     let (node, peer) = start_node(StubService(None)).await;
     let first = TcpTransport::client("bank".into());
     call(&first, &peer).await.unwrap();
@@ -64,12 +63,10 @@ async fn rejection_has_error_code_and_legacy_message() {
 
     for (cluster, to, code) in cases {
         let failed = call(&TcpTransport::client(cluster.into()), &to).await.unwrap_err();
-        let from_message = RpcError::from(failed.error.clone());
-        assert_eq!((failed.fact, from_message.fact), (code, code), "{failed}");
+        assert_eq!(failed.code, code, "{failed}");
     }
 
-    let codes: Vec<ErrorCode> =
-        node.warnings_explained().iter().map(|warning| warning.fact).collect();
+    let codes: Vec<ErrorCode> = node.warnings().iter().map(|warning| warning.code).collect();
     assert_eq!(codes, [ErrorCode::Full], "the node warns that it is rejecting clients");
 }
 
@@ -83,6 +80,6 @@ async fn error_code_takes_precedence_over_message() {
     for (refusal, code) in cases {
         let (_node, to) = start_node(StubService(Some(refusal))).await;
         let failed = call(&TcpTransport::client("bank".into()), &to).await.unwrap_err();
-        assert_eq!(failed.fact, code, "{failed}");
+        assert_eq!(failed.code, code, "{failed}");
     }
 }

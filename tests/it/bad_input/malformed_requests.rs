@@ -16,7 +16,10 @@ async fn send(cluster: &Cluster, to: u64, kind: Kind, body: Vec<u8>) -> Message 
     let peer = Peer { addr: addr(to), node: Some(to), disk: None };
     let request = Message { kind, request: 0, body: body.into() };
     let timeout = Duration::from_secs(5);
-    client.call(&peer, Lane::Client, request, timeout).await.expect("every request gets a response")
+    client
+        .call(0, &peer, Lane::Client, request, timeout)
+        .await
+        .expect("every request gets a response")
 }
 
 /// Whether a reply is a success. Replies encode a `Result`, where four zero bytes mean `Ok`.
@@ -123,7 +126,7 @@ async fn expired_request_is_not_proposed() {
     let client = cluster.network.client::<TokioRuntime>("client", "sixbells");
     let request = Message { kind: Kind::Propose, request: 1, body: good.clone().into() };
     let to = Peer { addr: addr(leader), node: None, disk: None };
-    let late = client.call(&to, Lane::Client, request, Duration::ZERO).await;
+    let late = client.call(0, &to, Lane::Client, request, Duration::ZERO).await;
     assert!(late.is_err() || !is_ok(&late.unwrap()));
     sleep_secs(1).await;
     assert_eq!(cluster.status(leader).last_log_index, before, "the expired request was logged");

@@ -1,6 +1,7 @@
 //! Tests that deploying an edited `apply` cannot rewrite history, and that harmless edits start.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     io::{Read, Write},
     path::Path,
@@ -728,7 +729,7 @@ async fn refused_migration_to_a_table_leaves_the_data_to_the_old_build() {
     old.shutdown().await;
 
     let new = real_time::single_node::<Stock<Table<u32, u32>>>(dir.path()).start().await;
-    assert!(matches!(new, Err(StartError::ReplayDiffers { .. })), "{new:?}");
+    assert_matches!(new, Err(StartError::ReplayDiffers { .. }));
 
     let old = real_time::single_node::<Old>(dir.path()).start().await.unwrap();
     assert_eq!(with_retries(async || old.handle().read(()).await).await, 2);
@@ -825,7 +826,7 @@ async fn recorded_state_of_every_release_is_checked() {
         tar::unpack(file, dir.path());
 
         let refused = run_on_files::<edited::Shop>(mode, dir.path(), 3).await;
-        assert!(matches!(refused, Err(StartError::ReplayDiffers { .. })), "{refused:?}");
+        assert_matches!(refused, Err(StartError::ReplayDiffers { .. }));
         assert_eq!(run_on_files::<reworded::Shop>(mode, dir.path(), 3).await.unwrap(), 2);
     }
 }

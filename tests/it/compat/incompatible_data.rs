@@ -105,7 +105,7 @@ async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
             Ok(_) | Err(_) => wait.tick().await,
         }
     };
-    assert!(rejected.contains("green"), "{rejected}");
+    assert!(rejected.text.contains("green"), "{rejected}");
     let blue = first::Command::Paint { color: "blue".into() };
     let sold = with_retries(async || client.write(blue.clone()).await).await;
 

@@ -107,7 +107,7 @@ async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -
 async fn make_leader<S: StateMachine>(node: &Node<S>) {
     with_retries(async || match node.transfer_leadership(node.status().id).await {
         Err(error) if error.refusal() == Some(Refusal::NotNow) => {
-            Err(Error::Unavailable(error.to_string()))
+            Err(Error::Unavailable(error.to_string().into()))
         }
         result => result,
     })

@@ -132,7 +132,7 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
         // The caller is not at fault: the command will be accepted once the upgrade completes.
         assert_eq!(rejected.as_ref().unwrap_err().refusal(), Some(Refusal::NotUpgraded));
         let Err(Error::Refused(reason)) = rejected else { panic!("{rejected:?}") };
-        assert!(reason.contains("release 4") || reason.contains("version 3"), "{reason}");
+        assert!(reason.text.contains("release 4") || reason.text.contains("version 3"), "{reason}");
     }
     assert_eq!(client.write(new::Command::Close(8)).await.unwrap(), 0);
     assert_eq!(node1.handle().write(old_pay(1)).await.unwrap(), 11);

@@ -1,6 +1,6 @@
 //! Tests members whose `apply` or `query` is slow, with a simulated cost on the paused clock.
 
-use std::{cell::RefCell, collections::BTreeMap, time::Duration};
+use std::{assert_matches, cell::RefCell, collections::BTreeMap, time::Duration};
 
 use sixbells::{
     Client, ClientConfig, Config, Error, ErrorCode,
@@ -73,7 +73,7 @@ async fn only_a_transfer_skips_the_leaders_backlog() {
     let cluster = start_with_backlog().await;
     elect_slow_node(&cluster).await;
     inject_bug(Some(Bug::NoStalledHandover));
-    assert!(matches!(cluster.node(3).remove(1).await, Err(Error::Unavailable(_))));
+    assert_matches!(cluster.node(3).remove(1).await, Err(Error::Unavailable(_)));
     cluster.node(3).transfer_leadership(2).await.unwrap();
 }
 
@@ -110,7 +110,7 @@ async fn command_that_is_slow_everywhere_causes_no_transfer_or_restart() {
     for (node, seconds) in [(1, 70), (2, 63), (3, 66)] {
         set_cost(node, Duration::from_secs(seconds));
     }
-    assert!(matches!(cluster.increment(1, 0, 1).await, Err(Error::Unknown(_))));
+    assert_matches!(cluster.increment(1, 0, 1).await, Err(Error::Unknown(_)));
     for _ in 0..70 {
         sleep_secs(1).await;
         assert!(cluster.nodes.values().all(|node| node.alive().is_ok()));
@@ -156,7 +156,7 @@ async fn long_replay_is_not_diagnosed_as_a_hang() {
         why
     };
     let ((), why) = tokio::join!(cluster.start_node(3), diagnose);
-    assert!(matches!(&why.findings[..], [only] if only.summary.contains("replaying")), "{why}");
+    assert_matches!(&why.findings[..], [only] if only.summary.contains("replaying"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -247,7 +247,7 @@ async fn client_does_not_resend_slow_query() {
         let client = Client::<Scans>::connect([addr], config.clone()).await.unwrap();
         assert_eq!(client.read(3_300).await, Ok(before + 1));
         assert_eq!(client.read_local(3_300).await, Ok(before + 2));
-        assert_eq!(client.read_within(Duration::from_secs(60), 3_300).await, Ok(before + 3));
+        assert_eq!(client.read_within(Duration::from_mins(1), 3_300).await, Ok(before + 3));
     }
 }
 

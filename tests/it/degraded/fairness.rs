@@ -1,6 +1,7 @@
 //! Tests that expensive or abandoned watches, reads and backups do not starve other requests.
 
 use std::{
+    assert_matches,
     pin::pin,
     sync::atomic::{AtomicUsize, Ordering::SeqCst},
     time::Duration,
@@ -84,7 +85,7 @@ async fn start_in_memory(bytes: usize) -> Cluster<Text> {
 async fn start_on_tcp() -> (TcpCluster<Text>, Client<Text>) {
     let cluster = TcpCluster::start(1, real_time::config()).await;
     with_retries(async || cluster.node(1).handle().read(Query::Free).await).await;
-    let deadline = Duration::from_secs(600);
+    let deadline = Duration::from_mins(10);
     let config = ClientConfig { deadline, attempt_timeout: deadline, ..ClientConfig::default() };
     let client = Client::connect(&cluster.addrs, config).await.unwrap();
     (cluster, client)
@@ -135,7 +136,7 @@ async fn watch_between_two_polls_keeps_its_turn() {
     let absent = async {
         let mut watch = handle.watch(Query::Costly(0));
         assert_eq!(watch.next().await, Ok(0));
-        assert!(TokioRuntime::timeout(Duration::from_secs(60), watch.next()).await.is_err());
+        assert!(TokioRuntime::timeout(Duration::from_mins(1), watch.next()).await.is_err());
         handle.write(1).await.unwrap();
         sleep_secs(1).await;
         let event = TokioRuntime::timeout(Duration::from_secs(3), watch.next()).await;
@@ -173,7 +174,7 @@ async fn dropped_change_feeds_do_not_stall_their_client() {
 #[tokio::test]
 async fn slow_bounded_staleness_reads_are_limited() {
     let (mut cluster, client) = start_on_tcp().await;
-    let max_age = Duration::from_secs(600);
+    let max_age = Duration::from_mins(10);
     client.read_within(max_age, Query::Free).await.unwrap();
 
     let reads = join_all((0..64).map(|_| client.read_within(max_age, Query::Blocking))).await;
@@ -244,5 +245,5 @@ async fn idle_backup_expires_in_eventual_mode() {
     }
 
     let result = backup.await;
-    assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unavailable(_)));
 }

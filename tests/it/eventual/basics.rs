@@ -1,7 +1,7 @@
 //! Tests the basics of eventual mode, in which every node accepts writes and their order is agreed
 //! later.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{assert_matches, collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -125,7 +125,7 @@ async fn session_reads_its_own_writes_on_any_node() {
     assert_eq!(cluster.funds(3).await, 90, "without the token");
     let missing = remote_session.read(()).await.unwrap_err();
     assert!(missing.is_definite() && missing.to_string().contains("node 1"), "{missing}");
-    assert!(matches!(remote_session.write(1).await, Err(Error::NotYet(_))));
+    assert_matches!(remote_session.write(1).await, Err(Error::NotYet(_)));
 
     cluster.network.heal();
     let mut wait = Wait::new("node 3 catches up");
@@ -151,8 +151,8 @@ async fn request_waiting_for_token_counts_against_in_flight_limit() {
     let mut first = cluster.nodes[&3].session(session.token().clone());
     let mut second = cluster.nodes[&3].session(session.token().clone());
     let (waited, rejected) = tokio::join!(first.read(()), second.read(()));
-    assert!(matches!(waited, Err(Error::NotYet(_))), "{waited:?}");
-    assert!(matches!(rejected, Err(Error::Overloaded(_))), "{rejected:?}");
+    assert_matches!(waited, Err(Error::NotYet(_)));
+    assert_matches!(rejected, Err(Error::Overloaded(_)));
 }
 
 /// Every write wakes the replication tasks. Collecting the backlog of an unreachable peer each time
@@ -204,7 +204,7 @@ async fn session_never_observes_unsynced_writes() {
 
     let mut elsewhere = cluster.nodes[&2].session(session.token().clone());
     assert_eq!(elsewhere.read(()).await, Ok(90), "the token refers to no lost write");
-    assert!(matches!(waiting, Err(Error::NotYet(_))), "{waiting:?}");
+    assert_matches!(waiting, Err(Error::NotYet(_)));
 }
 
 /// Entries that are final and replicated to all members are purged. A member that needs them later
@@ -338,7 +338,7 @@ async fn failed_fsync_stops_node() {
     let handle = cluster.nodes[&1].handle();
     let reason = cluster.nodes[&1].stopped().await;
     assert!(reason.contains("log"), "{reason}");
-    assert!(matches!(handle.write(1).await, Err(Error::Stopped(_))));
+    assert_matches!(handle.write(1).await, Err(Error::Stopped(_)));
 }
 
 /// The two modes cannot interpret each other's logs.
@@ -352,7 +352,7 @@ async fn strong_node_rejects_eventual_data_dir() {
     hosts.storage.insert(1, NodeStorage { disk, ..NodeStorage::default() });
     let error = hosts.try_start::<Ledger>(1).await.unwrap_err();
 
-    assert!(matches!(error, StartError::WrongIdentity { .. }), "{error}");
+    assert_matches!(error, StartError::WrongIdentity { .. });
     assert!(error.to_string().contains("a node in eventual mode"), "{error}");
 }
 

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_types, reason = "the test needs a random iteration order")]
 
-use std::collections::HashMap;
+use std::{assert_matches, collections::HashMap};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, EventualNode, Settled, StateMachine};
@@ -53,7 +53,7 @@ async fn write_and_kill<S: StateMachine<Command = ()>>(hosts: &mut Hosts) -> Vec
         nodes.push(hosts.start_eventual::<S>(id).await);
     }
     let receipt = with_retries(async || nodes[0].write_with_receipt(()).await).await;
-    assert!(matches!(receipt.settled().await, Ok(Settled::Final)));
+    assert_matches!(receipt.settled().await, Ok(Settled::Final));
 
     nodes.split_off(1)
 }

@@ -1,6 +1,6 @@
 //! Tests `Client` in eventual mode, which must preserve the order of its writes across failovers.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells::{ClientConfig, Config, Error, ErrorCode, EventualStatus, Mode, Node, Token};
 
@@ -92,7 +92,7 @@ async fn lost_response_is_not_retried_in_new_session() {
 
     cluster.network.cut("n1", "client");
     let unknown = client.write(10).await.unwrap_err();
-    assert!(matches!(unknown, Error::Unknown(_)), "{unknown}");
+    assert_matches!(unknown, Error::Unknown(_));
 
     cluster.network.heal();
     cluster.converge().await;
@@ -131,8 +131,8 @@ async fn session_fails_over_to_node_that_has_its_writes() {
     assert_eq!(isolated_client.read(()).await, Ok(100), "without the token");
     let mut isolated_session = isolated_client.session(session.token().clone());
     let missing = isolated_session.read(()).await.unwrap_err();
-    assert!(matches!(missing, Error::NotYet(_)), "{missing}");
-    assert!(matches!(isolated_session.write(1).await, Err(Error::NotYet(_))), "a definite error");
+    assert_matches!(missing, Error::NotYet(_));
+    assert_matches!(isolated_session.write(1).await, Err(Error::NotYet(_)), "a definite error");
 
     let failover_client = cluster.client("both", eventual_config(), &[3, 2]);
     let mut failover_session = failover_client.session(session.token().clone());

@@ -1,6 +1,6 @@
 //! Tests that conflicting writes leave little behind once their notices are acknowledged.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -94,7 +94,7 @@ async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
     let node = &cluster.nodes[&3];
     for receipt in receipts {
         let outcome = node.settled(receipt).await;
-        assert!(matches!(outcome, Ok(Settled::Revoked(Some(_)))), "{outcome:?}");
+        assert_matches!(outcome, Ok(Settled::Revoked(Some(_))));
     }
     assert_eq!(consume(node, last_number).await, last_number + 2);
 
@@ -118,7 +118,7 @@ async fn released_log_with_dropped_commands_is_readable() {
 
     assert_eq!(receipts.len(), 80);
     for receipt in receipts {
-        assert!(matches!(node.settled(receipt).await, Ok(Settled::Revoked(Some(_)))));
+        assert_matches!(node.settled(receipt).await, Ok(Settled::Revoked(Some(_))));
     }
     let last_dropped = 703_232_362_348_351;
     assert!(node.revoked_answers(last_dropped - 1).next().await.is_err());

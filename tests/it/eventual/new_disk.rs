@@ -1,7 +1,7 @@
 //! Tests that every member records a new disk before it joins, so that no earlier disk can return
 //! with a write that belongs before final ones.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells::{
     Config, Error, EventualNode,
@@ -79,7 +79,7 @@ async fn new_node_that_no_member_can_reach_rejects_writes_and_says_why() {
     }
 
     let error = cluster.nodes[&3].handle().write(1).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert_matches!(error, Error::Unavailable(_));
     assert!(error.to_string().contains("node 1 can reach this node"), "{error}");
 
     cluster.traffic.blocked.lock().unwrap().clear();

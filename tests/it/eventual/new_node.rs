@@ -21,7 +21,7 @@ async fn node_that_adds_an_absent_member_at_once_can_write_and_remove_it() {
     }
 
     let node = &trio.nodes[&3];
-    let added = TokioRuntime::timeout(Duration::from_secs(60), async {
+    let added = TokioRuntime::timeout(Duration::from_mins(1), async {
         loop {
             match node.add(7, "n7").await {
                 Err(Error::Unavailable(_)) => TokioRuntime::sleep(Duration::from_millis(1)).await,

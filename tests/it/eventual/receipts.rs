@@ -1,6 +1,6 @@
 //! Tests receipts in eventual mode, which report whether a response became final or was revoked.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells::{
     ClientConfig, Config, ErrorCode, Mode, Settled,
@@ -74,7 +74,7 @@ async fn receipts_survive_restarts() {
         let node = &cluster.nodes[&3];
         let revoked = Settled::Revoked(Some(Err("insufficient funds".to_owned())));
         assert_eq!(node.settled(payment).await, Ok(revoked), "round {round}");
-        assert!(matches!(node.settled(balance_check).await, Ok(Settled::Revoked(Some(Ok(20))))));
+        assert_matches!(node.settled(balance_check).await, Ok(Settled::Revoked(Some(Ok(20)))));
         let mut notices = node.revoked_answers(0);
         assert_eq!(notices.next().await.unwrap().receipt, payment);
         assert_eq!(notices.next().await.unwrap().receipt, balance_check);
@@ -112,7 +112,7 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
 
     cluster.restart_on(3, copy).await;
     let outcome = cluster.nodes[&3].settled(receipt.id());
-    let hidden = TokioRuntime::timeout(Duration::from_secs(60), outcome).await.unwrap();
+    let hidden = TokioRuntime::timeout(Duration::from_mins(1), outcome).await.unwrap();
     assert_refused_with(hidden.as_ref().unwrap_err(), ErrorCode::NoLongerKept, "snapshot");
 
     cluster.converge().await;

@@ -244,7 +244,7 @@ async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
 
     let drain = async {
         TokioRuntime::sleep(Duration::from_millis(500)).await;
-        let drained = cluster.nodes[&3].hand_over(Duration::from_secs(60));
+        let drained = cluster.nodes[&3].hand_over(Duration::from_mins(1));
         TokioRuntime::timeout(Duration::from_secs(3), drained).await
     };
 

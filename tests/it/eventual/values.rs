@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_types, reason = "the tests need a random iteration order")]
 
-use std::collections::HashSet;
+use std::{assert_matches, collections::HashSet};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Error, EventualNode, StateMachine, storage::LogStore};
@@ -64,7 +64,7 @@ async fn write_until_overloaded(node: &EventualNode<WordCount>, size: usize) -> 
         }
         sleep_secs(1).await;
         if let Err(error) = write().await {
-            assert!(matches!(error, Error::Overloaded(_)), "{error}");
+            assert_matches!(error, Error::Overloaded(_));
             return accepted;
         }
     }

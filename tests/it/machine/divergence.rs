@@ -1,7 +1,7 @@
 //! Tests that comparing state hashes detects a nondeterministic state machine in strong mode,
 //! before a failover exposes the divergence to clients.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -67,8 +67,8 @@ impl DivergentCluster {
         let status = self.divergent.status();
         assert_eq!((status.role, status.fault), (Role::Stopped, Some(reason)));
         let read = self.divergent.handle().read_local(()).await;
-        assert!(matches!(read, Err(Error::Stopped(_))), "{read:?}");
-        assert!(matches!(self.divergent.handle().write(1).await, Err(Error::Stopped(_))));
+        assert_matches!(read, Err(Error::Stopped(_)));
+        assert_matches!(self.divergent.handle().write(1).await, Err(Error::Stopped(_)));
 
         let before = self.correct.each_ref().map(|node| node.status().agreed);
         for n in 0..20 {
@@ -415,7 +415,7 @@ async fn empty_replica_does_not_heal_while_the_states_differ() {
     eventually("node 2 warns", || second.status().to_string().contains("differs")).await;
 
     hosts.storage.remove(&3);
-    assert!(matches!(start::<Correct>(hosts, 3).await, Err(StartError::Reassigned(103))));
+    assert_matches!(start::<Correct>(hosts, 3).await, Err(StartError::Reassigned(103)));
     let claim = Box::pin(start::<Correct>(hosts, 3));
     let waits = || first.status().to_string().contains("cannot heal as node 103 yet: the state");
     futures_util::future::select(claim, Box::pin(eventually("the claim waits", waits))).await;

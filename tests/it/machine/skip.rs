@@ -1,6 +1,7 @@
 //! Tests the report of a panic in `apply`, and skipping the command that caused it.
 
 use std::{
+    assert_matches,
     collections::BTreeSet,
     io::{Read, Write},
     path::Path,
@@ -225,7 +226,7 @@ async fn further_panicking_commands_are_skipped_one_by_one() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_retries_across_the_skip_gets_a_definite_error() {
     let mut cluster = Cluster::with_one_item().await;
-    let config = ClientConfig { deadline: Duration::from_secs(60), ..ClientConfig::default() };
+    let config = ClientConfig { deadline: Duration::from_mins(1), ..ClientConfig::default() };
     let client = cluster.connect::<List>("client", config, ALL);
 
     let operator = async {
@@ -333,7 +334,7 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     node.shutdown().await;
 
     let malformed = builder.clone().skip_command("7").start().await;
-    assert!(matches!(malformed, Err(StartError::Config(_))));
+    assert_matches!(malformed, Err(StartError::Config(_)));
 
     let backup = dir.path().join("backup");
     let restored = single_node::<List>(dir.path().join("restored")).restore(&backup);

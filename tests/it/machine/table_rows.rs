@@ -189,7 +189,7 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
             }
         }
     };
-    let stuck = TokioRuntime::timeout(Duration::from_secs(60), diagnose).await.unwrap();
+    let stuck = TokioRuntime::timeout(Duration::from_mins(1), diagnose).await.unwrap();
     assert!(stuck.evidence[0].contains("`Table<u64, Email>`"), "{stuck:?}");
     assert!(stuck.next.contains("remove the row") && !stuck.next.contains("disk"), "{stuck:?}");
 

@@ -158,7 +158,7 @@ async fn timers_are_rejected_in_eventual_mode() {
     let node = node.start_eventual().await.unwrap();
     let acquired_at = with_retries(async || node.handle().write(acquire("a", 50)).await).await;
 
-    let minute = Duration::from_secs(60);
+    let minute = Duration::from_mins(1);
     assert!(
         acquired_at > Some(wall_time() - minute),
         "expected the operation's timestamp: {acquired_at:?}"

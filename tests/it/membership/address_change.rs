@@ -1,5 +1,7 @@
 //! Tests members that restart at a new address, and telling them apart from clones.
 
+use std::assert_matches;
+
 use sixbells::{Error, Role};
 
 use crate::support::{Deployment, PEERS, eventually, sleep_secs};
@@ -50,10 +52,7 @@ async fn clone_of_running_member_is_rejected() {
     assert!(deployment.has_voters("n1", ["n1", "n2", "n3"]));
     assert_ne!(deployment.nodes["copy"].status().role, Role::Leader);
     let rejected = deployment.nodes["copy"].handle().read(1).await;
-    assert!(
-        matches!(rejected, Err(Error::NotLeader { .. } | Error::Unavailable(_))),
-        "{rejected:?}"
-    );
+    assert_matches!(rejected, Err(Error::NotLeader { .. } | Error::Unavailable(_)));
 
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "the original keeps serving");
     deployment.stop("copy").await;
@@ -85,8 +84,9 @@ async fn detected_clone_stays_excluded_during_partition() {
     sleep_secs(60).await;
     for addr in ["n1", "copy"] {
         let rejected = deployment.nodes[addr].handle().read(1).await;
-        assert!(
-            matches!(rejected, Err(Error::Unavailable(_) | Error::NotLeader { .. })),
+        assert_matches!(
+            rejected,
+            Err(Error::Unavailable(_) | Error::NotLeader { .. }),
             "{addr}: {rejected:?}"
         );
     }

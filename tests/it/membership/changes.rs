@@ -1,6 +1,6 @@
 //! Tests adding, removing and replacing members while the cluster is serving.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells::{
     Config, Error, ErrorCode, Role,
@@ -110,7 +110,7 @@ async fn learner_awaiting_promotion_is_reported() {
         cluster.isolate(4);
     };
     let (added, ()) = futures_util::future::join(adding, stall).await;
-    assert!(matches!(added, Err(Error::Unknown(_))), "{added:?}");
+    assert_matches!(added, Err(Error::Unknown(_)));
     cluster.network.heal();
     cluster.storage[&4].log.resume();
 

@@ -29,7 +29,7 @@ impl Service for CountsAdmissions {
         Box::pin(ready(Message { kind: Kind::Reply, ..request }))
     }
 
-    fn admit(&self, _caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+    fn admit(&self, _caller: Caller) -> BoxFuture<'static, Result<(), sixbells::CodedError>> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(ready(Ok(())))
     }
@@ -40,7 +40,7 @@ async fn count_admissions(caller: &dyn Transport, addr: &str, service: &CountsAd
     let peer = Peer { addr: addr.into(), node: Some(2), disk: None };
     for _ in 0..3 {
         let request = Message { kind: Kind::Status, request: 0, body: Bytes::new() };
-        caller.call(&peer, Lane::Client, request, Duration::from_secs(30)).await.unwrap();
+        caller.call(0, &peer, Lane::Client, request, Duration::from_secs(30)).await.unwrap();
     }
     service.0.load(Ordering::Relaxed)
 }

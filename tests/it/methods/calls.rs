@@ -9,7 +9,7 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Leases {
@@ -142,7 +142,7 @@ async fn only_stale_reads_work_on_an_isolated_node() {
 
     assert!(leases.is_held("a").await.is_err());
     assert!(leases.is_held("a").within(Duration::from_secs(1)).await.is_err());
-    assert_eq!(leases.is_held("a").within(Duration::from_secs(60)).await, Ok(true));
+    assert_eq!(leases.is_held("a").within(Duration::from_mins(1)).await, Ok(true));
     assert_eq!(leases.is_held("a").local().await, Ok(true));
 }
 

@@ -1,11 +1,17 @@
 //! Tests the admin HTTP server and `AdminClient`: health checks, metrics, diagnosis and tracing.
 
 use std::{
+    assert_matches,
     io::{self, Write},
     net::{Shutdown, TcpStream},
 };
 
-use sixbells::{AdminClient, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace};
+use sixbells::{
+    AdminClient, Backup, Config, Node,
+    trace::{Step, Trace},
+    why::Cause,
+    within_trace,
+};
 use tempfile::TempDir;
 
 use crate::support::{
@@ -237,7 +243,7 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
             .await;
     let target = (1..=3).find(|id| Some(*id) != why.leader()).unwrap();
     admin.transfer_leadership(target).await.unwrap();
-    assert!(matches!(admin.transfer_leadership(9).await, Err(sixbells::Error::Refused(_))));
+    assert_matches!(admin.transfer_leadership(9).await, Err(sixbells::Error::Refused(_)));
     admin.snapshot().await.unwrap();
     assert!(nodes[0].node.status().snapshot.is_some());
 
@@ -306,10 +312,7 @@ async fn replayed_commands_do_not_count_as_writes() {
 
     // The crash may have lost the last update of the commit index.
     let seconds = cluster.node(1).why().await.reports.remove(0).seconds;
-    assert!(
-        matches!(seconds.iter().map(|second| second.commands).max(), Some(0..=1)),
-        "{seconds:?}"
-    );
+    assert_matches!(seconds.iter().map(|second| second.commands).max(), Some(0..=1), "{seconds:?}");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests how long `AdminClient` waits for an operation, against stub nodes.
 
-use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use sixbells::{
     AdminClient, Error,
@@ -57,8 +57,8 @@ async fn operation_is_abandoned_if_its_node_hangs() {
     })
     .await;
 
-    let result = TokioRuntime::timeout(Duration::from_secs(120), admin.snapshot()).await;
-    assert!(matches!(result, Ok(Err(Error::Unknown(_)))), "{result:?}");
+    let result = TokioRuntime::timeout(Duration::from_mins(2), admin.snapshot()).await;
+    assert_matches!(result, Ok(Err(Error::Unknown(_))));
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests disaster recovery: backup, restore, and forced recovery from a single survivor.
 
-use std::{future::pending, path::Path};
+use std::{assert_matches, future::pending, path::Path};
 
 use sixbells::{
     Config, Encoding, Error, Handle, LogEngine, Node, StartError,
@@ -94,10 +94,7 @@ async fn client_downloads_backup_with_progress() {
     bytes[40] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let error = TcpCluster::<Ledger>::new(3).builder(1).restore(&file).start().await.unwrap_err();
-    assert!(
-        matches!(&error, StartError::Damaged(corruption) if corruption.file == file),
-        "{error}"
-    );
+    assert_matches!(&error, StartError::Damaged(corruption) if corruption.file == file);
 }
 
 /// Restoring a backup migrates a bincode cluster to MessagePack, which supports schema evolution.
@@ -118,7 +115,7 @@ async fn restore_migrates_bincode_data_to_message_pack() {
     assert_eq!(with_retries(async || shop.read(()).await).await, EXPECTED);
     let retry =
         shop.write_once("order 299", fixture_machine::Command::Take("item 5".into(), 2)).await;
-    assert!(matches!(retry, Ok(fixture_machine::Reply::Count(_))));
+    assert_matches!(retry, Ok(fixture_machine::Reply::Count(_)));
     assert_eq!(shop.read(()).await.unwrap(), EXPECTED, "the retry is not applied again");
     assert_eq!(new.status().encoding, Some(Encoding::MessagePack));
 }

@@ -1,7 +1,7 @@
 //! Tests corruption detection at startup. A node with corrupt data refuses to start and names the
 //! file, but a state that an ordinary crash can leave behind is never reported as corruption.
 
-use std::io::Read;
+use std::{assert_matches, io::Read};
 
 use sixbells::{
     Config, StartError,
@@ -81,7 +81,7 @@ async fn bad_sector_in_snapshot_is_corruption_but_denied_access_is_not() {
 
     faults.fail_reads(snapshot, EACCES);
     let denied = cluster.try_start_node(node).await;
-    assert!(matches!(denied, Err(StartError::Io { .. })), "{denied:?}");
+    assert_matches!(denied, Err(StartError::Io { .. }));
 
     faults.fail_reads(snapshot, EIO);
     let message = expect_corruption(cluster.try_start_node(node).await);
@@ -169,7 +169,7 @@ async fn log_without_identity_is_rejected() {
     let NodeStorage { log, .. } = cluster.storage[&node].clone();
     cluster.storage.insert(node, NodeStorage { log, ..NodeStorage::default() });
     let error = cluster.try_start_node(node).await.unwrap_err();
-    assert!(matches!(error, StartError::Foreign { .. }), "{error}");
+    assert_matches!(error, StartError::Foreign { .. });
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use sixbells::{
     Config, Environment, Role,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, FlushCallback, LogId, LogState, LogStore, MemoryLog, Record, Vote},
-    transport::{CallError, Kind},
+    transport::{Kind, RpcError},
 };
 
 use crate::support::{Cluster, Ledger, addr, eventually, intercept, sleep_secs};
@@ -87,8 +87,8 @@ async fn follower_accepts_senders_term_before_it_inspects_its_log_for_a_snapshot
             let is_lost = reveals_term && is_hidden.load(Relaxed);
             async move {
                 if is_lost {
-                    let reason = "dropped".into();
-                    return Err(CallError::Lost { to: call.to.addr, reason }.into());
+                    let reason = "dropped";
+                    return Err(RpcError::lost(&call.to, reason));
                 }
                 call.send().await
             }

@@ -1,5 +1,7 @@
 //! Tests a member whose data directory is rolled back to an older copy.
 
+use std::assert_matches;
+
 use sixbells::{Config, Error, Role};
 
 use crate::support::{Cluster, addr, eventually, sleep_secs};
@@ -37,5 +39,5 @@ async fn leader_detects_follower_with_rolled_back_data_dir() {
     sleep_secs(5).await;
     assert_eq!(cluster.increment(4, 1, 1).await, Ok(23));
     let stopped = cluster.increment(member, 1, 1).await;
-    assert!(matches!(stopped, Err(Error::Stopped(_))), "{stopped:?}");
+    assert_matches!(stopped, Err(Error::Stopped(_)));
 }

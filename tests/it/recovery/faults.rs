@@ -1,5 +1,7 @@
 //! Tests disk failures, state machine panics, overload and oversized requests.
 
+use std::assert_matches;
+
 use futures_util::future::{join, join_all};
 use sixbells::{Config, Error, Role};
 
@@ -31,12 +33,13 @@ async fn state_machine_panic_stops_every_leader() {
         let fault = status.fault.expect("the status includes the reason");
         assert!(fault.contains("panic"), "{fault}");
         let handle = cluster.node(id).handle();
-        assert!(matches!(handle.read(1).await, Err(Error::Stopped(_))));
-        assert!(
-            matches!(handle.read_local(1).await, Err(Error::Stopped(_))),
+        assert_matches!(handle.read(1).await, Err(Error::Stopped(_)));
+        assert_matches!(
+            handle.read_local(1).await,
+            Err(Error::Stopped(_)),
             "the state is poisoned"
         );
-        assert!(matches!(handle.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
+        assert_matches!(handle.write(Command::Add(1, 1)).await, Err(Error::Stopped(_)));
     }
     assert!(stopped >= 2, "a majority stops, so no leader can be elected");
 
@@ -87,7 +90,7 @@ async fn cluster_survives_leader_disk_failure() {
     cluster.node(leader).stopped().await;
     let sum = cluster.increment(other, 1, 0).await.unwrap();
     assert!(sum > i64::try_from(acknowledged).unwrap(), "{acknowledged} were acknowledged: {sum}");
-    assert!(matches!(cluster.increment(leader, 1, 1).await, Err(Error::Stopped(_))));
+    assert_matches!(cluster.increment(leader, 1, 1).await, Err(Error::Stopped(_)));
     cluster.crash(leader).await;
     cluster.start_node(leader).await;
     assert_eq!(cluster.converged_value(1).await, sum);
@@ -161,8 +164,8 @@ async fn handle_fails_after_node_stops() {
     let (after_drop, after_shutdown) = (cluster.node(1).handle(), cluster.node(1).handle());
     cluster.increment(1, 1, 1).await.unwrap();
     drop(cluster.nodes.remove(&1));
-    assert!(matches!(after_drop.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
-    assert!(matches!(after_drop.read(1).await, Err(Error::Stopped(_))));
+    assert_matches!(after_drop.write(Command::Add(1, 1)).await, Err(Error::Stopped(_)));
+    assert_matches!(after_drop.read(1).await, Err(Error::Stopped(_)));
     drop(after_drop);
     drop(after_shutdown);
 
@@ -170,8 +173,8 @@ async fn handle_fails_after_node_stops() {
     cluster.leader().await;
     let after_shutdown = cluster.node(1).handle();
     cluster.shut_down(1).await;
-    assert!(matches!(after_shutdown.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
-    assert!(matches!(after_shutdown.read(1).await, Err(Error::Stopped(_))));
+    assert_matches!(after_shutdown.write(Command::Add(1, 1)).await, Err(Error::Stopped(_)));
+    assert_matches!(after_shutdown.read(1).await, Err(Error::Stopped(_)));
 }
 
 /// Following the warning of the survivor with the shorter log would lose acknowledged writes.

@@ -2,7 +2,7 @@
 //! entries that it acknowledged, so it must not count toward any quorum. Also tests a node whose
 //! data directory is deleted while it runs.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use sixbells::{
     Config, Error, Role,
@@ -50,7 +50,7 @@ async fn wipe_follower_and_crash_leader(check_disks: bool) -> (Cluster, u64, u64
 async fn wiped_node_cannot_vote() {
     let (mut cluster, old, behind) = wipe_follower_and_crash_leader(true).await;
     assert_ne!(cluster.status(behind).role, Role::Leader);
-    assert!(matches!(cluster.increment(behind, 1, 1).await, Err(Error::Unavailable(_))));
+    assert_matches!(cluster.increment(behind, 1, 1).await, Err(Error::Unavailable(_)));
     cluster.start_node(old).await;
     assert_eq!(cluster.leader().await, old, "only the old leader has the write");
     assert_eq!(cluster.node(behind).handle().read(1).await, Ok(101));
@@ -119,7 +119,7 @@ async fn wiped_first_node_does_not_bootstrap_second_cluster() {
     assert_ne!(cluster.leader().await, 1);
     assert_eq!(cluster.increment(2, 1, 1).await, Ok(8));
     assert_eq!(cluster.status(1).voters.len(), 0);
-    assert!(matches!(cluster.increment(1, 1, 1).await, Err(Error::Unavailable(_))));
+    assert_matches!(cluster.increment(1, 1, 1).await, Err(Error::Unavailable(_)));
 }
 
 /// The node must stay alive, because its memory may hold the last copy of the data.

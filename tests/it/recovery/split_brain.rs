@@ -4,7 +4,7 @@
 //! A node is *fenced* if it rejects writes because it has detected the other cluster. Every write
 //! adds to one counter, so the sum that it returns shows which writes that cluster has applied.
 
-use std::{io::Write, path::Path, time::Duration};
+use std::{assert_matches, io::Write, path::Path, time::Duration};
 
 use sixbells::{
     Error,
@@ -39,7 +39,7 @@ impl Deployment {
     /// Asserts that the node at `addr` rejects a write, with an error that contains `reason`.
     async fn assert_fenced(&self, addr: &str, reason: &str) {
         let error = self.nodes[addr].handle().write(Command::Add(1, 1)).await.unwrap_err();
-        let is_fenced = matches!(&error, Error::Unavailable(text) if text.contains(reason));
+        let is_fenced = matches!(&error, Error::Unavailable(text) if text.text.contains(reason));
         assert!(is_fenced, "{addr}: {error:?}");
     }
 
@@ -362,7 +362,7 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     deployment.wait_for_warning("n1", "node 1 has lost its data").await;
     deployment.assert_fenced("n1", "has lost its data").await;
     let founder = &deployment.nodes["n1"];
-    assert!(matches!(founder.handle().read(1).await, Err(Error::Unavailable(_))));
+    assert_matches!(founder.handle().read(1).await, Err(Error::Unavailable(_)));
     let readiness = founder.ready();
     assert!(!readiness.is_ok() && readiness.to_string().contains("lost its data"), "{readiness}");
     assert!(founder.alive().is_ok());

@@ -1,6 +1,6 @@
 //! Tests the safeguards that sixbells adds to openraft for rare schedules.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join;
 use sixbells::{
@@ -62,7 +62,7 @@ async fn membership_change_does_not_continue_in_later_term() {
     };
     let (read, result, ()) = tokio::join!(client.read(0), removal, reelection);
     assert_eq!(read, Ok(0));
-    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Unknown(_)));
     assert!(cluster.status(2).voters.contains_key(&3));
 
     cluster.node(2).remove(3).await.unwrap();
@@ -87,7 +87,7 @@ async fn leader_resumes_after_failed_transfer() {
 
         let (result, ()) = join(cluster.node(2).transfer_leadership(target), break_link).await;
 
-        assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Unknown(_)));
         assert_eq!(cluster.increment(2, 0, 1).await, Ok(1), "transfer to node {target}");
     }
 }
@@ -187,7 +187,7 @@ async fn read_does_not_wait_for_the_backlog_behind_its_entry() {
     let handle = cluster.node(3).handle();
     let (value, ()) = tokio::join!(handle.read(0), write(100));
     set_apply_cost_hook(None);
-    assert!(matches!(value, Ok(5..20)), "{value:?}");
+    assert_matches!(value, Ok(5..20));
 }
 
 /// The followers alone can commit an entry that the leader has not fsynced. If the leader resumed

@@ -1,6 +1,8 @@
 //! Smoke tests of three nodes in a simulated environment: one thread, a paused clock and no real
 //! I/O.
 
+use std::assert_matches;
+
 use sixbells::{Config, Error, Role};
 
 use crate::support::{Cluster, addr, eventually};
@@ -66,5 +68,5 @@ async fn write_without_quorum_fails_definitely() {
         cluster.crash(id).await;
     }
     let error = cluster.increment(survivor, 1, 1).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
 }

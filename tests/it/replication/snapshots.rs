@@ -1,6 +1,6 @@
 //! Tests snapshots and log compaction, including followers that need entries that were purged.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::future::join;
 use sixbells::{
@@ -220,7 +220,7 @@ async fn snapshot_requested_during_build_is_taken_next() {
 
     let both = join(cluster.node(leader).snapshot(), second);
     let (first, second) =
-        TokioRuntime::timeout(Duration::from_secs(60), both).await.expect("both return");
+        TokioRuntime::timeout(Duration::from_mins(1), both).await.expect("both return");
     first.unwrap();
     second.unwrap();
     assert_eq!(cluster.status(leader).snapshot, cluster.status(leader).applied);
@@ -237,9 +237,7 @@ async fn writes_continue_without_disk_space_for_snapshot() {
     write_keys(&cluster, leader, 0..300).await;
     for id in 1..=3 {
         let rejected = cluster.node(id).snapshot().await;
-        assert!(
-            matches!(&rejected, Err(Error::Overloaded(reason)) if reason.contains("temporary-"))
-        );
+        assert_matches!(&rejected, Err(Error::Overloaded(reason)) if reason.text.contains("temporary-"));
         assert_eq!(cluster.status(id).snapshot, None);
         let names = cluster.storage[&id].disk.names().unwrap();
         assert!(!names.iter().any(|name| name.contains("temporary")), "{names:?}");

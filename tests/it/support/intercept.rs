@@ -3,10 +3,9 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use futures_util::TryFutureExt;
 use sixbells::{
     StartError,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport},
+    transport::{BoxFuture, Lane, Message, Peer, RpcError, Service, Transport},
 };
 
 /// A call that has not been sent yet.
@@ -23,7 +22,7 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) async fn send(&self) -> Result<Message, RpcError> {
         let request = self.request.clone();
-        self.inner.call_explained(self.cluster, &self.to, self.lane, request, self.timeout).await
+        self.inner.call(self.cluster, &self.to, self.lane, request, self.timeout).await
     }
 }
 
@@ -48,17 +47,6 @@ impl fmt::Debug for Interceptor {
 
 impl Transport for Interceptor {
     fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(0, to, lane, request, timeout);
-        Box::pin(call.map_err(|failure| failure.error))
-    }
-
-    fn call_explained<'a>(
         &'a self,
         cluster: u64,
         to: &'a Peer,

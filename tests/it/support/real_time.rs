@@ -10,7 +10,7 @@ use sixbells::{
     why::{Cause, Finding},
 };
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(crate) fn config() -> Config {
     Config {

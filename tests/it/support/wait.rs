@@ -65,7 +65,7 @@ pub(crate) async fn retry_until_accepted(op: impl AsyncFn() -> Result<(), Error>
 /// on the real clock, for requests that are safe to repeat: queries, and commands with an
 /// idempotency key.
 pub(crate) async fn with_retries<T>(mut request: impl AsyncFnMut() -> Result<T, Error>) -> T {
-    let deadline = TokioInstant::now() + Duration::from_secs(120);
+    let deadline = TokioInstant::now() + Duration::from_mins(2);
     loop {
         match request().await {
             Ok(response) => return response,

@@ -2,8 +2,8 @@
 
 use super::{Source, assert_no_violations, without_tests};
 
-/// The files that may parse error text: messages from older builds, and the trailing error code.
-const ERROR_PARSERS: [&str; 2] = ["src/error/legacy_messages.rs", "src/error/code/suffix.rs"];
+/// The files that may parse error text: only the wire format of an error.
+const ERROR_PARSERS: [&str; 1] = ["src/error/coded.rs"];
 
 /// The files that parse text other than errors, each with what it parses.
 const TEXT_PARSERS: &[(&str, &str)] = &[
@@ -150,7 +150,7 @@ fn error_text_check_detects_violations() {
     assert_eq!(error_text_matches(r#"renamed.contains("refused")"#, false).len(), 1);
     assert_eq!(error_text_matches(r#"renamed.contains(words::FULL)"#, false).len(), 1);
     assert!(
-        error_text_matches("voters.contains(&node) && reason.fact == ErrorCode::Full", false)
+        error_text_matches("voters.contains(&node) && reason.code == ErrorCode::Full", false)
             .is_empty()
     );
 }

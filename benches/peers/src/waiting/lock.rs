@@ -28,7 +28,7 @@ pub(super) const COLUMNS: &[Column] = &[
 const WARM_UP: Duration = Duration::from_secs(2);
 
 const GRANTS_PER_CONTENDER: u64 = 2;
-const EXTENSION_MAX: Duration = Duration::from_secs(120);
+const EXTENSION_MAX: Duration = Duration::from_mins(2);
 const EXTENSION_STEP: Duration = Duration::from_millis(100);
 
 #[derive(Default)]

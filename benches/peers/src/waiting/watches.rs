@@ -33,7 +33,7 @@ pub(super) const COLUMNS: &[Column] = &[
 
 const LONE_WRITE_TIME: Duration = Duration::from_secs(1);
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(10);
-const OPENING_TIME_MAX: Duration = Duration::from_secs(60);
+const OPENING_TIME_MAX: Duration = Duration::from_mins(1);
 const WARM_UP: Duration = Duration::from_secs(1);
 
 /// A later notification counts as an error, and enters the percentiles with this time.

@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Long enough to detect only a hang.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Held while probing ports or spawning, because a new process briefly inherits every socket.
 static SOCKETS: Mutex<()> = Mutex::new(());

@@ -46,7 +46,7 @@ struct RowResult {
 
 /// Returns a budget that skips minimizing the counterexample, which can outlast the check itself.
 fn budget() -> Budget {
-    Budget::new(Duration::from_secs(60), 1 << 30).explaining_for(Duration::ZERO)
+    Budget::new(Duration::from_mins(1), 1 << 30).explaining_for(Duration::ZERO)
 }
 
 fn main() -> Result<(), BoxError> {
@@ -156,7 +156,7 @@ fn run_row(kind: &BenchWorkload) -> Result<RowResult, BoxError> {
         BenchWorkload::Bank(size, stale) => {
             let calls = bank::calls(*size, *stale);
             let limited = || {
-                let budget = Budget::new(Duration::from_secs(60), 256 << 20);
+                let budget = Budget::new(Duration::from_mins(1), 256 << 20);
                 budget.explaining_for(Duration::ZERO)
             };
             let measured = measure(|| check(&calls, &bank::Bank, &mut limited()));

@@ -46,7 +46,7 @@ use crate::linearizable::check;
 use crate::model::Model;
 
 /// Time limit of [`Recorder::assert_linearizable`].
-const ASSERT_TIME: Duration = Duration::from_secs(60);
+const ASSERT_TIME: Duration = Duration::from_mins(1);
 /// Memory limit of [`Recorder::assert_linearizable`].
 const ASSERT_BYTES: usize = 1 << 30;
 

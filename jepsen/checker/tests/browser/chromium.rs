@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tungstenite::{Message, WebSocket};
 
 /// Long enough for a busy machine, so that only a hung page times out.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const EXECUTABLES: [&str; 4] =
     ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"];
 

@@ -3,7 +3,7 @@
 //! Memory accounting includes the size of each state, and the deadline applies even within one
 //! search step. A key that exhausts the budget must not hide a violation on another key.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells_checker::budget::Budget;
 use sixbells_checker::call::Call;
@@ -62,8 +62,8 @@ fn state_size_counts_against_memory_budget() {
     };
     let calls: Vec<_> = (0..2000).map(enqueue).collect();
     let check_with =
-        |bytes| check(&calls, &Queue::new(), &mut Budget::new(Duration::from_secs(60), bytes));
-    assert!(matches!(check_with(1 << 30), Verdict::Linearizable { .. }));
+        |bytes| check(&calls, &Queue::new(), &mut Budget::new(Duration::from_mins(1), bytes));
+    assert_matches!(check_with(1 << 30), Verdict::Linearizable { .. });
     let Verdict::Unknown { why } = check_with(4 << 20) else {
         panic!("the budget was not enforced")
     };
@@ -87,7 +87,7 @@ fn time_budget_interrupts_single_search_step() {
     let calls: Vec<_> = (0..LENGTH).map(call).collect();
     let mut budget = Budget::new(Duration::from_millis(200), 1 << 30);
     let verdict = check(&calls, &Register::plain(), &mut budget);
-    assert!(matches!(verdict, Verdict::Unknown { .. }));
+    assert_matches!(verdict, Verdict::Unknown { .. });
 }
 
 /// Key 1 is checked first, but key 2 has the earlier violation.
@@ -130,5 +130,5 @@ fn stale_read_among_repeated_values_and_many_timeouts_is_found() {
     };
     let (_, operations) = pair_owned(shape.events().expect("valid settings")).expect("pairs");
     let verdict = check_in_steps(Register::with_cas(), &operations, 20_000_000);
-    assert!(matches!(verdict, Verdict::Violation { .. }), "{verdict:?}");
+    assert_matches!(verdict, Verdict::Violation { .. });
 }

@@ -4,7 +4,10 @@
 //! such as a stale read, a lost update or a lost element. Explanations are compared verbatim,
 //! because users rely on them to debug a failed run.
 
-use std::time::{Duration, Instant};
+use std::{
+    assert_matches,
+    time::{Duration, Instant},
+};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -286,9 +289,8 @@ fn intractable_search_reports_exhausted_budget() {
         panic!()
     };
     assert!(why.contains("time budget of 0.2 s"), "{why}");
-    assert!(start.elapsed() < Duration::from_secs(60), "the timeout was not honoured");
-    let linearizable::Verdict::Unknown { why } = check_with(Duration::from_secs(60), 2 << 20)
-    else {
+    assert!(start.elapsed() < Duration::from_mins(1), "the timeout was not honoured");
+    let linearizable::Verdict::Unknown { why } = check_with(Duration::from_mins(1), 2 << 20) else {
         panic!()
     };
     assert!(why.contains("memory budget of 2 MiB"), "{why}");
@@ -319,7 +321,7 @@ fn queue_check_respects_process_order_at_equal_timestamps() {
     for (order, legal) in [([1, 2, 3, 4], true), ([1, 3, 4, 2], true), ([2, 1, 3, 4], false)] {
         let dequeues = (10..).step_by(2).zip(order).map(|(at, element)| dequeue(element, at));
         let calls: Vec<_> = enqueues.iter().cloned().chain(dequeues).collect();
-        let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+        let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
         let found = check(&calls, &Queue::new(), &mut budget);
         assert_eq!(matches!(found, linearizable::Verdict::Linearizable { .. }), legal, "{found:?}");
     }
@@ -337,7 +339,7 @@ fn crashed_operations_may_happen_late_or_never() {
     for (history, valid) in [(&never[..], true), (&late, true), (&undone, false), (&early, false)] {
         assert_eq!(matches!(verdict(model(), history), Verdict::Valid { .. }), valid);
     }
-    assert!(matches!(verdict(model(), &[]), Verdict::Unknown { .. }));
+    assert_matches!(verdict(model(), &[]), Verdict::Unknown { .. });
 }
 
 #[test]
@@ -356,7 +358,7 @@ fn set_checker_detects_lost_and_unexpected_elements() {
     };
     for good in [&[1, 2][..], &[1, 2, 3]] {
         let report = check_with(Some(read(good, 10)));
-        assert!(matches!(report.verdict, Verdict::Valid { .. }), "{report:?}");
+        assert_matches!(report.verdict, Verdict::Valid { .. }, "{report:?}");
     }
     let lost = check_with(Some(read(&[2, 3], 10)));
     assert_eq!((lost.lost, lost.recovered, lost.never_read), (1, 1, 1));

@@ -5,7 +5,7 @@
 //!
 //! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test checker differential` replays one seed.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -237,10 +237,10 @@ fn long_histories_of_correct_register_are_valid() {
     for seed in 0..300 {
         let mut operations = random_history(&mut SmallRng::seed_from_u64(seed), 400);
         operations.sort_by_key(|operation| operation.invoked);
-        let mut budget = Budget::new(Duration::from_secs(60), 1 << 28);
+        let mut budget = Budget::new(Duration::from_mins(1), 1 << 28);
         let mut model = Register::with_cas();
         let clock = Clock::Nanoseconds;
         let found = check_operations(&mut model, &operations, clock, &[], &mut budget).unwrap();
-        assert!(matches!(found, Verdict::Linearizable { .. }), "seed {seed}: {found:?}");
+        assert_matches!(found, Verdict::Linearizable { .. }, "seed {seed}: {found:?}");
     }
 }

@@ -31,7 +31,7 @@ fn stale_read_of_unique_value_is_always_explained() {
         };
         let events = shape.events().expect("valid generator settings");
         let (clock, operations) = pair_owned(events).expect("a history");
-        let mut budget = Budget::new(Duration::from_secs(60), 64 << 20);
+        let mut budget = Budget::new(Duration::from_mins(1), 64 << 20);
         let mut model = Register::with_cas();
         let verdict = check_operations(&mut model, &operations, clock, &[], &mut budget);
         if let Verdict::Violation { explanation, .. } = verdict.expect("registers") {
@@ -55,7 +55,7 @@ fn sum(sum: &u64, step: &u64, answer: Option<&u64>) -> Option<u64> {
 }
 
 fn budget() -> Budget {
-    Budget::new(Duration::from_secs(60), 64 << 20)
+    Budget::new(Duration::from_mins(1), 64 << 20)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Many tests also run the checker on the result, because a parsing mistake can make an invalid
 //! history appear valid.
 
-use std::io::Write;
+use std::{assert_matches, io::Write};
 
 use sixbells_checker::Verdict;
 use sixbells_checker::history::follow::Follower;
@@ -116,7 +116,7 @@ fn named_process_is_a_client() {
     let processes: Vec<_> = read.operations.iter().map(|o| read.names.get(o.process)).collect();
     assert_eq!(processes, [Some("worker-1"), Some("worker-2")]);
     assert_eq!((read.skipped.nemesis_events, read.skipped.other_processes), (1, 1));
-    assert!(matches!(check_register(text), Verdict::Invalid { .. }));
+    assert_matches!(check_register(text), Verdict::Invalid { .. });
 }
 
 #[test]
@@ -158,10 +158,10 @@ fn key_field_makes_history_keyed() {
         assert!(read.keyed, "{text}");
         assert_eq!(read.skipped.unknown_keys, 0);
         assert_eq!(read.operations[3].value.to_string(), "[\"b\" [2 3]]");
-        assert!(matches!(check_text(Keyed::kv(), text), Verdict::Valid { .. }));
+        assert_matches!(check_text(Keyed::kv(), text), Verdict::Valid { .. });
     }
     let stale = KEYED_HISTORY.replace(r#""read", "value": 1"#, r#""read", "value": 2"#);
-    assert!(matches!(check_text(Keyed::kv(), &stale), Verdict::Invalid { .. }));
+    assert_matches!(check_text(Keyed::kv(), &stale), Verdict::Invalid { .. });
     assert!(!read(&stale.replace("key", "quay")).unwrap().keyed);
 }
 
@@ -226,7 +226,7 @@ fn negative_timestamps_keep_their_order() {
         {:process 1, :type :invoke, :f :read, :value nil, :time -700}
         {:process 1, :type :ok, :f :read, :value nil, :time -600}";
     assert_eq!(read(text).unwrap().skipped.early_times, 4);
-    assert!(matches!(check_register(text), Verdict::Invalid { .. }));
+    assert_matches!(check_register(text), Verdict::Invalid { .. });
 }
 
 /// Two clients' files are concatenated, and the second starts earlier. An incremental parser cannot
@@ -243,8 +243,8 @@ fn negative_timestamps_keep_order_in_concatenated_files() {
         let operations = Operations::parse("h", text, Format::Auto).unwrap().operations;
         verdict(Register::plain(), &operations)
     };
-    assert!(matches!(check(text), Verdict::Invalid { .. }));
-    assert!(matches!(check(&text.replace("-70", "-85")), Verdict::Valid { .. }));
+    assert_matches!(check(text), Verdict::Invalid { .. });
+    assert_matches!(check(&text.replace("-70", "-85")), Verdict::Valid { .. });
     let followed = Follower::new("h", Format::Auto).push(format!("{text}\n").as_bytes());
     assert_eq!(followed.unwrap().len(), 6);
     let mut follower = Follower::new("h", Format::Auto);
@@ -271,14 +271,15 @@ fn clojure_printed_edn_is_parsed() {
     };
     let large = "99999999999999999999";
     for (written, other) in [(large, "99999999999999999998"), ("1/3", "1/4"), ("31", "0x1e")] {
-        assert!(matches!(check_register(&history(written, written)), Verdict::Valid { .. }));
-        assert!(
-            matches!(check_register(&history(written, other)), Verdict::Invalid { .. }),
+        assert_matches!(check_register(&history(written, written)), Verdict::Valid { .. });
+        assert_matches!(
+            check_register(&history(written, other)),
+            Verdict::Invalid { .. },
             "{other}"
         );
     }
-    assert!(matches!(check_register(&history("0x1f", "31")), Verdict::Valid { .. }));
-    assert!(matches!(check_register(&history("2/6", "1/3")), Verdict::Valid { .. }));
+    assert_matches!(check_register(&history("0x1f", "31")), Verdict::Valid { .. });
+    assert_matches!(check_register(&history("2/6", "1/3")), Verdict::Valid { .. });
 }
 
 /// Events may be wrapped in an EDN list or a JSON array, and may span several lines.
@@ -377,7 +378,7 @@ fn only_errors_may_span_lines_in_history_txt() {
 fn a_history_txt_is_read() {
     let text = "0\t:invoke\t:write\t1\n0\t:ok\t:write\t1\n:nemesis\t:info\t:kill\t#object[\n\
         1\t:invoke\t:read\tnil\n2\t:invoke\t:read\tnil\n2\t:info\t:read\tnil\t:timeout\n1\t:ok\t:read\t7\n";
-    assert!(matches!(check_register(text), Verdict::Invalid { .. }));
+    assert_matches!(check_register(text), Verdict::Invalid { .. });
     assert_eq!(read(text).unwrap().operations[2].error(), Some("timeout"));
     assert!(History::parse("h", text, Format::Log).is_ok());
     // Unlike a log, this format contains only events, so a malformed line is an error.
@@ -397,8 +398,8 @@ fn elle_transactions_are_parsed() {
                 + &event(":invoke", "[[:r :x nil]]")
                 + &event(":ok", &format!("[[:r :x {seen}]]"))
         };
-        assert!(matches!(check_text(AppendList::new(), &history("[1]")), Verdict::Valid { .. }));
-        assert!(matches!(check_text(AppendList::new(), &history("[]")), Verdict::Invalid { .. }));
+        assert_matches!(check_text(AppendList::new(), &history("[1]")), Verdict::Valid { .. });
+        assert_matches!(check_text(AppendList::new(), &history("[]")), Verdict::Invalid { .. });
         let two = event(":invoke", "[[:append :x 1] [:r :x nil]]");
         let refused = AppendList::new().calls(&read(&two).unwrap().operations).map(drop);
         assert!(refused.unwrap_err().to_string().contains("--model list-append"));
@@ -453,8 +454,8 @@ fn undeclared_timestamp_field_is_rejected() {
                 let read = Operations::from_bytes_with("h", text.as_bytes(), Format::Auto, &field);
                 verdict(Register::plain(), &read.unwrap().operations)
             };
-            assert!(matches!(check_with(name), Verdict::Invalid { .. }));
-            assert!(matches!(check_with("none"), Verdict::Valid { .. }));
+            assert_matches!(check_with(name), Verdict::Invalid { .. });
+            assert_matches!(check_with("none"), Verdict::Valid { .. });
         }
     }
 }
@@ -483,7 +484,7 @@ fn suggested_time_field_works_for_every_timestamp_format() {
         assert!(error.contains(&format!("`--time-field {name}`")), "{error}");
         let field = TimeField::named(name);
         let read = Operations::from_bytes_with("h", text.as_bytes(), Format::Auto, &field).unwrap();
-        assert!(matches!(verdict(Register::plain(), &read.operations), Verdict::Invalid { .. }));
+        assert_matches!(verdict(Register::plain(), &read.operations), Verdict::Invalid { .. });
     }
 }
 
@@ -586,7 +587,7 @@ fn timestamps_may_mix_fractional_and_whole_seconds() {
         assert_eq!(first.invoked, 1_734_900_000_100_000_000);
         assert_eq!(first.returned, Some(1_734_900_001_000_000_000));
         assert_eq!(read.skipped.unknown_keys, 0);
-        assert!(matches!(check_register(&text), Verdict::Invalid { .. }));
+        assert_matches!(check_register(&text), Verdict::Invalid { .. });
     }
     let whole_first = stale_read_with_field("time", ["-1", "-0.5", "5", "6", "3", "4.5"]);
     let read_whole = Operations::parse("h", &whole_first, Format::Auto).unwrap();
@@ -644,12 +645,12 @@ fn operation_records_accept_field_aliases() {
     ] {
         let check =
             |text: &str| verdict(Register::plain(), &parse_complete(text).expect(text).operations);
-        assert!(matches!(check(&text), Verdict::Invalid { .. }), "{text}");
+        assert_matches!(check(&text), Verdict::Invalid { .. }, "{text}");
         let earlier = text.replace("500", "350").replace("5.5", "3.7");
-        assert!(matches!(check(&earlier), Verdict::Valid { .. }), "{earlier}");
+        assert_matches!(check(&earlier), Verdict::Valid { .. }, "{earlier}");
     }
     let keyed = parse_complete(&RECORDS.replace("\"f\"", "\"key\":\"a\",\"f\"")).unwrap();
-    assert!(matches!(verdict(Keyed::kv(), &keyed.operations), Verdict::Invalid { .. }));
+    assert_matches!(verdict(Keyed::kv(), &keyed.operations), Verdict::Invalid { .. });
     assert_eq!(keyed.error_at(keyed.operations[0].index, "").line, 3);
     let followed = Follower::new("h", Format::Auto).push(RECORDS.as_bytes()).unwrap_err();
     assert!(followed.reason.ends_with("check the complete file"), "{followed}");

@@ -2,7 +2,7 @@
 //!
 //! The tests do not measure time: a regression makes them hang.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells_checker::budget::Budget;
 use sixbells_checker::call::Call;
@@ -42,7 +42,7 @@ fn check_register(calls: &Calls) -> Verdict {
 #[ignore = "slow: run by .ci/run"]
 fn a_long_cycle_of_compare_and_sets_is_a_violation() {
     let cycle = (0..LENGTH).flat_map(|at| cas(0, at, (at + 1) % LENGTH, at, true)).collect();
-    assert!(matches!(check_register(&cycle), Verdict::Violation { .. }));
+    assert_matches!(check_register(&cycle), Verdict::Violation { .. });
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn fully_concurrent_history_respects_budget() {
     for (process, call) in (0..).zip(&mut calls) {
         (call.process, call.returned) = (process, Some(process % 7 + 100));
     }
-    assert!(matches!(check_register(&calls), Verdict::Unknown { .. }));
+    assert_matches!(check_register(&calls), Verdict::Unknown { .. });
 }
 
 /// The memory used for a key is returned to the budget once that key is decided.
@@ -119,7 +119,7 @@ fn many_objects_share_one_budget() {
         Call { process: at % 8, input, output: None::<u64>, invoked, returned, log_index: None }
     };
     let calls: Vec<_> = (0..80_000).map(call).collect();
-    let mut budget = Budget::new(Duration::from_secs(60), 1 << 20);
+    let mut budget = Budget::new(Duration::from_mins(1), 1 << 20);
     let found = check(&calls, &Keyed::of("numbers", model), &mut budget);
-    assert!(matches!(found, Verdict::Linearizable { .. }), "{found:?}");
+    assert_matches!(found, Verdict::Linearizable { .. });
 }

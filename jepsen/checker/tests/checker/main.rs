@@ -71,7 +71,7 @@ pub(crate) fn case_count(default_cases: u64, long_cases: u64) -> u64 {
 }
 
 pub(crate) fn budget() -> Budget {
-    Budget::new(Duration::from_secs(60), 1 << 30)
+    Budget::new(Duration::from_mins(1), 1 << 30)
 }
 
 pub(crate) fn operation(

@@ -141,7 +141,7 @@ fn streaming_uses_bounded_memory() {
     calls.sort_by_key(|call| call.returned);
     let mut stream = Stream::new(model);
     let mut budget =
-        sixbells_checker::budget::Budget::new(std::time::Duration::from_secs(600), 4 << 20);
+        sixbells_checker::budget::Budget::new(std::time::Duration::from_mins(10), 4 << 20);
     let count = calls.len() as u64;
     let mut invocations = calls.iter().rev().map(|call| call.invoked);
     let mut horizons: Vec<u64> = Vec::new();

@@ -1,5 +1,7 @@
 //! Compares the string model (get, put and append) with a brute-force oracle.
 
+use std::assert_matches;
+
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sixbells_checker::history::{Clock, Operation, Value};
@@ -128,5 +130,5 @@ fn a_hundred_clients_on_one_string_need_no_search() {
     let mut reads = all.iter_mut().filter(is_read).skip(500);
     let old = reads.next().unwrap().value.clone();
     reads.last().unwrap().value = old;
-    assert!(matches!(check_strings(&all), Verdict::Violation { method: Method::Procedure, .. }));
+    assert_matches!(check_strings(&all), Verdict::Violation { method: Method::Procedure, .. });
 }

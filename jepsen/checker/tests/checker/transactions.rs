@@ -4,7 +4,10 @@
 //! transaction by one step, so transactions overlap. Each faulty [`Store`] variant adds one bug
 //! seen in real databases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    assert_matches,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -212,8 +215,9 @@ fn each_bug_yields_expected_anomalies_without_false_positives() {
         for seed in 0..5 {
             if !holds.is_empty() {
                 let Judgement { verdict, .. } = check_store(store, seed, holds);
-                assert!(
-                    matches!(verdict, Verdict::Valid { .. }),
+                assert_matches!(
+                    verdict,
+                    Verdict::Valid { .. },
                     "{store:?}, seed {seed}: {verdict:?}"
                 );
             }

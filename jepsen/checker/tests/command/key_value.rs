@@ -1,5 +1,7 @@
 //! Tests deletes, refusals and versions.
 
+use std::assert_matches;
+
 use sixbells_checker::budget::Budget;
 use sixbells_checker::history::{Format, Operations};
 use sixbells_checker::linearizable::{Verdict, check_operations};
@@ -104,7 +106,7 @@ fn register_model_of_the_library_ignores_refusals() {
     let budget = &mut Budget::new(std::time::Duration::MAX, 1 << 20);
     let verdict =
         check_operations(&mut Keyed::kv(), &history.operations, history.clock, &[], budget);
-    assert!(matches!(verdict, Ok(Verdict::Linearizable { .. })), "{verdict:?}");
+    assert_matches!(verdict, Ok(Verdict::Linearizable { .. }));
 }
 
 #[test]

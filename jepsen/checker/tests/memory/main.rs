@@ -21,7 +21,7 @@ const BUDGET: usize = 4 << 20;
 fn measure_peak<M: Model>(calls: &[Call<M::Input, M::Output>], model: &M) -> (usize, Verdict) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
-    let verdict = check(calls, model, &mut Budget::new(Duration::from_secs(600), BUDGET));
+    let verdict = check(calls, model, &mut Budget::new(Duration::from_mins(10), BUDGET));
     (MEMORY.peak_usage() - before, verdict)
 }
 

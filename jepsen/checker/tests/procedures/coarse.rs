@@ -139,7 +139,7 @@ fn is_linearizable<M: Model>(
 }
 
 fn budget() -> Budget {
-    Budget::new(Duration::from_secs(60), 1 << 30)
+    Budget::new(Duration::from_mins(1), 1 << 30)
 }
 
 /// Compares the checker with the oracle on small random histories of one model.

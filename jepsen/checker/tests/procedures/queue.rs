@@ -5,7 +5,7 @@
 //! prematurely dequeued elements, and wrong reports of an empty queue. The share of enqueues
 //! varies, because only short queues exercise empty dequeues.
 
-use std::collections::VecDeque;
+use std::{assert_matches, collections::VecDeque};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -180,7 +180,7 @@ fn crashed_dequeue_explains_at_most_one_element() {
     assert_eq!(found.calls, [0, 1, 2, 3, 4]);
     let one_less = [&calls[..2], &calls[3..]].concat();
     let decision = Queue::new().decide(&object(&one_less));
-    assert!(matches!(decision, Some(Decision::Order(_))), "{decision:?}");
+    assert_matches!(decision, Some(Decision::Order(_)));
 }
 
 #[test]

@@ -65,7 +65,7 @@ const REPLY_TIMEOUT_SECS: f64 = 10.0;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long, in real time, a busy node may keep simulated time from advancing.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+const BUSY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The reason why a test stopped early.
 #[derive(Debug)]

@@ -63,7 +63,7 @@ use crate::store::RunFolder;
 use crate::time::{nanoseconds, secs_to_nanos};
 
 /// How long the service may take to become ready, at startup and after the last fault.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A few connections lose their owner by chance, for example when a node cancels a request.
 const OWNERLESS_CONNECTIONS_MAX: u64 = 10;

@@ -16,7 +16,7 @@ use sixbells_checker::model::{AddAndGetCounter, Counter, HistoryModel, Keyed, Qu
 use crate::generator::Invocation;
 
 /// The time limit of the linearizability search.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_mins(2);
 const CHECK_BYTES_MAX: usize = 1 << 30;
 
 /// An upper bound on the values generated for one key. Keeps values unique when keys are merged.

@@ -214,7 +214,7 @@ mod tests {
         node.start().unwrap();
         let started = Instant::now();
         let pause = || {
-            assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+            assert!(started.elapsed() < Duration::from_mins(1), "timed out");
             sleep(Duration::from_millis(1));
         };
         let error = loop {

@@ -190,6 +190,8 @@ fn has_fields(json: &Json, expected: &Map<String, Json>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn classify(request: &str, f: &str, status: u16, text: &str) -> Completion {
@@ -205,24 +207,18 @@ mod tests {
     #[test]
     fn read_treats_404_as_empty_by_default() {
         assert_eq!(classify("", "read", 404, "no such key"), Completion::Ok(Value::Nil));
-        assert!(matches!(
-            classify("status.404 = 'not-done'", "read", 404, ""),
-            Completion::Fail(_)
-        ));
-        assert!(matches!(classify("", "read", 404, r#"{"code":3}"#), Completion::Fail(_)));
-        assert!(matches!(classify("", "write", 404, ""), Completion::Info(_)));
+        assert_matches!(classify("status.404 = 'not-done'", "read", 404, ""), Completion::Fail(_));
+        assert_matches!(classify("", "read", 404, r#"{"code":3}"#), Completion::Fail(_));
+        assert_matches!(classify("", "write", 404, ""), Completion::Info(_));
     }
 
     #[test]
     fn service_file_classifies_definite_errors() {
-        assert!(matches!(classify("", "cas", 409, ""), Completion::Info(_)));
-        assert!(matches!(classify("status.409 = 'refused'", "cas", 409, ""), Completion::Fail(_)));
-        assert!(matches!(
-            classify("status.202 = 'unknown'", "write", 202, ""),
-            Completion::Info(_)
-        ));
-        assert!(matches!(classify("", "write", 400, r#"{"code": 3}"#), Completion::Fail(_)));
-        assert!(matches!(classify("", "write", 400, r#"{"code":31}"#), Completion::Info(_)));
+        assert_matches!(classify("", "cas", 409, ""), Completion::Info(_));
+        assert_matches!(classify("status.409 = 'refused'", "cas", 409, ""), Completion::Fail(_));
+        assert_matches!(classify("status.202 = 'unknown'", "write", 202, ""), Completion::Info(_));
+        assert_matches!(classify("", "write", 400, r#"{"code": 3}"#), Completion::Fail(_));
+        assert_matches!(classify("", "write", 400, r#"{"code":31}"#), Completion::Info(_));
     }
 
     /// Whitespace in a response must not turn a successful compare-and-set into a rejected one.
@@ -230,11 +226,8 @@ mod tests {
     fn json_fields_are_matched_by_value() {
         let cas = |text| classify(r#"has = '"ok":true'"#, "cas", 200, text);
         assert_eq!(cas(r#"{"result": {"ok": true}}"#), Completion::Ok(Value::Nil));
-        assert!(matches!(
-            classify("has = '{}'", "cas", 200, r#"{"error":1}"#),
-            Completion::Fail(_)
-        ));
-        assert!(matches!(cas(r#"{"ok": false}"#), Completion::Fail(_)));
+        assert_matches!(classify("has = '{}'", "cas", 200, r#"{"error":1}"#), Completion::Fail(_));
+        assert_matches!(cas(r#"{"ok": false}"#), Completion::Fail(_));
     }
 
     #[test]
@@ -250,6 +243,6 @@ mod tests {
         assert_eq!(read("value = ''", "17\n"), seventeen);
         assert_eq!(read("value = '/w'", r#"{"v":17}"#), Completion::Ok(Value::Nil));
         assert_eq!(read("value = ''", r#""MTc=""#), Completion::Ok(Value::Text("MTc=".into())));
-        assert!(matches!(read("value = '/v'", "<html>"), Completion::Info(_)));
+        assert_matches!(read("value = '/v'", "<html>"), Completion::Info(_));
     }
 }

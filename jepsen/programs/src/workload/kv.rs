@@ -16,7 +16,7 @@ use crate::generator::{Invocation, RegisterWorker, RegisterWorkload};
 use crate::message::{Body, body, to_history_value};
 
 /// The time limit of the linearizability search.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_mins(2);
 const CHECK_BYTES_MAX: usize = 1 << 30;
 
 /// Draws operations from the register generator, and checks that each key is linearizable.

@@ -231,7 +231,7 @@ fn empty_history_verdict() -> Verdict {
 }
 
 /// An effectively unlimited time budget, for checks that need no search.
-const UNLIMITED: Duration = Duration::from_secs(24 * 3_600);
+const UNLIMITED: Duration = Duration::from_hours(24);
 
 /// Rejects histories that only a broken recorder could have produced.
 fn check_well_formed<S: StateMachine>(operations: &[Typed<S>]) -> Result<(), String> {

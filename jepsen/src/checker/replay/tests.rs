@@ -123,7 +123,7 @@ impl StateMachine for Bank {
 }
 
 fn check_history<S: StateMachine>(operations: &[Typed<S>], order: &[u64]) -> Judgement {
-    let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+    let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
     check(operations, order, Clock::Nanoseconds, &mut budget)
 }
 

@@ -28,7 +28,7 @@ pub(super) const REAL_CASES: [DiagnosisCase; 7] = [
 const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// How long the cluster may take to recover.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The client connection limit in the case that exhausts connections.
 const CONNECTIONS: usize = 8;
@@ -40,7 +40,7 @@ pub(super) async fn run_case(case: DiagnosisCase) -> anyhow::Result<CaseResult> 
     let plan = Plan { nodes: 3, mode: Mode::Strong, engine: LogEngine::Wal };
     let cluster = Cluster::start(plan, &folder).await?;
     let result = async {
-        cluster.serves(Duration::from_secs(60)).await?;
+        cluster.serves(Duration::from_mins(1)).await?;
         inject(&cluster, case).await?;
         let clients = if case == DiagnosisCase::Connections {
             exhaust_connections(&cluster, 1).await?

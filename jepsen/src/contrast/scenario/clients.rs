@@ -52,7 +52,7 @@ const RESIDENT_CLIENT: u64 = 2;
 const PROBE_INTERVAL: Duration = Duration::from_millis(700);
 
 /// How long to wait for the cluster to start, or to converge after the partition.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// One pinned client per node. Each activity has its own set, so that none uses up the retry budget
 /// of another.
@@ -436,6 +436,6 @@ fn number(answer: &Answer) -> Result<i64, Error> {
     match answer {
         Answer::Count(count) => Ok(*count),
         Answer::Money(amount) => Ok(amount.cast_signed()),
-        _ => Err(Error::Unknown("the query result is not a number".to_owned())),
+        _ => Err(Error::Unknown("the query result is not a number".into())),
     }
 }

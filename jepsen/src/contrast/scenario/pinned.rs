@@ -8,7 +8,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use sixbells::{
     StartError,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    transport::{BoxFuture, Lane, Message, Peer, RpcError, Service, Transport},
 };
 
 #[derive(Debug)]
@@ -20,16 +20,17 @@ pub(super) struct Pinned {
 impl Transport for Pinned {
     fn call<'a>(
         &'a self,
+        cluster: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
         if to.addr == self.address {
-            return self.inner.call(to, lane, request, timeout);
+            return self.inner.call(cluster, to, lane, request, timeout);
         }
         let reason = format!("this client is pinned to {}", self.address);
-        Box::pin(ready(Err(CallError::NotSent { to: to.to_string(), reason })))
+        Box::pin(ready(Err(RpcError::not_sent(to, reason.into()))))
     }
 
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {

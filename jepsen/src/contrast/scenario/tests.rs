@@ -1,6 +1,6 @@
 //! Shows that each check can pass, fail and go unexercised, and that failures reach the verdict.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use sixbells::{Error, Mode};
 
@@ -33,7 +33,7 @@ fn read(client: u64, ms: u64, value: i64) -> Request {
 }
 
 fn timed_out(mut request: Request) -> Request {
-    request.result = Err(Error::Unknown(String::new()));
+    request.result = Err(Error::Unknown(String::new().into()));
     request
 }
 
@@ -226,7 +226,7 @@ fn a_tally_counts_only_what_started_and_succeeded_during_the_fault() {
 fn a_run_that_shows_too_little_does_not_pass() {
     assert_eq!(compare(Mode::Eventual, |run| run.withdrawals.truncate(1)).outcome(), Finding::Weak);
     let unexercised = compare(Mode::Strong, |run| run.probes.push((ReadMethod::Within, vec![])));
-    assert!(matches!(unexercised.outcome(), Finding::Undecided(_)));
+    assert_matches!(unexercised.outcome(), Finding::Undecided(_));
 }
 
 #[test]

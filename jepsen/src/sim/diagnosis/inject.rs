@@ -36,7 +36,7 @@ const CLOCK_JUMP: Duration = Duration::from_secs(30);
 
 /// The initial wall clock offset of all hosts when one must fall behind, because simulated offsets
 /// cannot be negative.
-pub(super) const BASE_CLOCK_OFFSET: Duration = Duration::from_secs(3_600);
+pub(super) const BASE_CLOCK_OFFSET: Duration = Duration::from_hours(1);
 
 const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)

@@ -102,7 +102,7 @@ impl DiagnosisRun {
         world::spawn_on(world::HARNESS, write_loop(cluster.clone()));
         if run.starts_healthy() {
             let has_leader = async || is_serving(&cluster).then_some(());
-            poll_until(Duration::from_secs(60), "there is no leader", has_leader).await?;
+            poll_until(Duration::from_mins(1), "there is no leader", has_leader).await?;
             let warmup = Duration::from_secs(2)..Duration::from_secs(8);
             SimRuntime::sleep(world::draw_duration(Stream::Nemesis, warmup)).await;
         }

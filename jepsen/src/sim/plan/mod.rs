@@ -211,7 +211,7 @@ fn is_final_scenario(kind: Kind) -> bool {
 
 /// The maximum cluster size, which is larger than clusters are in practice.
 const NODES_MAX: u64 = 9;
-const DURATION_MAX: Duration = Duration::from_secs(3_600);
+const DURATION_MAX: Duration = Duration::from_hours(1);
 
 const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)

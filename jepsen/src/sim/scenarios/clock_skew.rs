@@ -45,7 +45,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 ) -> Result<(), String> {
     let nodes = pick_target_and_peer(cluster, fault_target).filter(|_| cluster.has_steady_clocks());
     let Some((node, other)) = nodes else { return Ok(()) };
-    world::set_wall_clock_behind(node, Duration::from_secs(3_600));
+    world::set_wall_clock_behind(node, Duration::from_hours(1));
     SimRuntime::sleep(TIMESTAMP_ERROR_MAX).await;
     let cut = isolate(cluster, node);
     SimRuntime::sleep(Duration::from_secs(2)).await;

@@ -29,7 +29,7 @@ use crate::{
 const KEYS_MAX: u64 = 2;
 
 /// Longer than any run, even one whose clocks jump.
-const KEYS_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
+const KEYS_TIME: Duration = Duration::from_hours(168);
 
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 

@@ -46,7 +46,7 @@ use crate::{
 const WORKERS_MAX: u64 = 10;
 
 /// A limit that no run reaches, so only a turn can end the wait.
-const LONG_LIMIT: Duration = Duration::from_secs(24 * 3_600);
+const LONG_LIMIT: Duration = Duration::from_hours(24);
 
 /// How long a dead worker stays in line, before it starts again.
 const DEAD_TIME: Duration = Duration::from_secs(5);

@@ -454,7 +454,7 @@ pub(crate) fn set_wall_clock_behind(host: Host, behind: Duration) {
 /// Eventual-mode runs are set 56 years after the Unix epoch, because nodes in that mode treat a
 /// date in 1970 as wrong.
 pub(crate) fn wall_clock_offset(host: Host) -> Duration {
-    const EVENTUAL_EPOCH_OFFSET: Duration = Duration::from_secs(56 * 365 * 86_400);
+    const EVENTUAL_EPOCH_OFFSET: Duration = Duration::from_hours(490560);
     let epoch_offset = with_world(|world| match world.settings.mode {
         Mode::Strong => Duration::ZERO,
         Mode::Eventual => EVENTUAL_EPOCH_OFFSET

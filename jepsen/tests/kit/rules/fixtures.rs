@@ -39,7 +39,7 @@ impl<const IS_BINCODE: bool, const FEE: u64> StateMachine for Cinema<IS_BINCODE,
     fn apply_at(&mut self, command: Command, at: &At) {
         match command {
             Command::Hold { row, seat } => {
-                self.holds.insert((row, seat), at.time() + Duration::from_secs(600));
+                self.holds.insert((row, seat), at.time() + Duration::from_mins(10));
             }
             Command::Pay(price) => {
                 self.ledger.insert(at.order(), u64::from(price) + u64::from(at.release()) + FEE);

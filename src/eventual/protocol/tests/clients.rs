@@ -5,7 +5,7 @@
 //! request carries the client's clock, and a command moves to a new session only if no attempt took
 //! effect.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use rand::RngExt;
 
@@ -133,8 +133,9 @@ fn run(seed: u64, history: &mut ModelClientHistory) {
     }
     for operation in history.acknowledged.drain(..) {
         let outcome = &outcomes[&(operation.timestamp, operation.author)];
-        assert!(
-            matches!(outcome, Outcome::Response(_)),
+        assert_matches!(
+            outcome,
+            Outcome::Response(_),
             "seed {seed}: {operation:?} was acknowledged, but its final outcome is {outcome:?}"
         );
     }

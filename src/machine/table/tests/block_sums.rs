@@ -1,6 +1,6 @@
 //! Tests that every corrupt block is detected, and that no power cut looks like corruption.
 
-use std::{io, ops::Range};
+use std::{assert_matches, io, ops::Range};
 
 use super::{
     crash_disk::{CrashDisk, Image},
@@ -89,7 +89,7 @@ fn restart(disk: &CrashDisk) -> Result<u64, ErrorCode> {
     }
 
     let checkpointer = opened.checkpointer.clone();
-    let fatal_code = |_panic| checkpointer.fatal_error().unwrap().fact;
+    let fatal_code = |_panic| checkpointer.fatal_error().unwrap().code;
     assert!(catch_panic(|| opened.has_right_rows()).map_err(fatal_code)?, "wrong rows");
     catch_panic(|| opened.save(9)).map_err(fatal_code)?;
     Ok(index)
@@ -149,7 +149,7 @@ fn flipped_bit_is_detected_in_every_live_block() {
             image.get_mut(TABLES).unwrap()[offset] ^= 1 << random.below(8);
 
             for result in [recover(image.clone()), recover(without_sums(image))] {
-                assert!(matches!(result, Ok(3) | Err(ErrorCode::Damaged)), "{offset}: {result:?}");
+                assert_matches!(result, Ok(3) | Err(ErrorCode::Damaged), "{offset}: {result:?}");
             }
         }
     }
@@ -162,7 +162,7 @@ fn lost_write_is_detected_in_every_live_block() {
     for block in written_blocks(&old, &new) {
         let image = with_lost_write(&old, &new, block.clone());
         for result in [recover(image.clone()), recover(without_sums(image))] {
-            assert!(matches!(result, Ok(3) | Err(ErrorCode::Damaged)), "{block:?}: {result:?}");
+            assert_matches!(result, Ok(3) | Err(ErrorCode::Damaged), "{block:?}: {result:?}");
             detected += usize::from(result.is_err());
         }
     }

@@ -1,7 +1,7 @@
 //! Tests for tables on a full or corrupt disk.
 
 use std::{
-    io,
+    assert_matches, io,
     path::PathBuf,
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -130,7 +130,7 @@ fn corrupt_key_does_not_hide_its_row() {
         let (_disk, checkpointer, mut shop) =
             with_flipped_bit(dir.path(), &key, |page| page[0] == LEAF);
         assert!(panics(|| read(&mut shop.orders)));
-        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+        assert_eq!(checkpointer.fatal_error().unwrap().code, ErrorCode::Damaged);
     }
 }
 
@@ -149,7 +149,7 @@ fn scrub_detects_corrupt_page() {
     drop((shop, checkpointer, disk));
     let (_disk, checkpointer, _shop) = with_flipped_bit(dir.path(), b"order 1057", |_| true);
     scrub_all(&checkpointer);
-    assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+    assert_eq!(checkpointer.fatal_error().unwrap().code, ErrorCode::Damaged);
 }
 
 /// A corrupt page during a checkpoint must stop the node, not pass as a serialization error.
@@ -166,11 +166,11 @@ fn checkpoint_reports_corrupt_page() {
     let mut shop = found.unwrap().1;
     drop(shop.orders.split_off(&5));
     let (clone, frozen) = checkpointer.freeze(|| shop.clone());
-    assert!(matches!(
+    assert_matches!(
         checkpointer.checkpoint(&frozen, header(2), clone).unwrap(),
         CheckpointOutcome::DiskFailed(_)
-    ));
-    assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+    );
+    assert_eq!(checkpointer.fatal_error().unwrap().code, ErrorCode::Damaged);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn checksum_detects_flipped_bit() {
     assert!(read.is_err());
     let reason = checkpointer.fatal_error().unwrap();
     assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
-    assert_eq!(reason.fact, ErrorCode::Damaged);
+    assert_eq!(reason.code, ErrorCode::Damaged);
 }
 
 /// A corrupt page must be recorded as corruption, instead of only failing each query.
@@ -218,7 +218,7 @@ fn scan_reports_corrupt_page() {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
     assert!(read.is_err());
     let reason = checkpointer.fatal_error().unwrap();
-    assert!(reason.fact == ErrorCode::Damaged && reason.text.contains("a page"), "{reason}");
+    assert!(reason.code == ErrorCode::Damaged && reason.text.contains("a page"), "{reason}");
 }
 
 /// A checkpoint to an unlinked file must fail. Otherwise the log would be purged, and the next
@@ -261,7 +261,7 @@ fn lookup_detects_misplaced_page() {
         let (_disk, checkpointer, found) = open(dir.path());
         let shop = found.unwrap().1;
         assert!(panics(|| shop.orders.get(&1_057)));
-        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+        assert_eq!(checkpointer.fatal_error().unwrap().code, ErrorCode::Damaged);
     }
 }
 
@@ -286,6 +286,6 @@ fn zeroed_leaf_header_does_not_hide_rows() {
         let (_disk, checkpointer, found) = open(dir.path());
         let mut shop = found.unwrap().1;
         assert!(panics(|| read(&mut shop.orders)));
-        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+        assert_eq!(checkpointer.fatal_error().unwrap().code, ErrorCode::Damaged);
     }
 }

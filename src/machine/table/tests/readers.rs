@@ -1,5 +1,7 @@
 //! Tests that every table in a state gets new readers, and that only leased readers expire.
 
+use std::assert_matches;
+
 use super::*;
 use crate::runtime::panics::catch_unwind;
 
@@ -51,7 +53,7 @@ fn tables_in_persistent_map_are_checkpointed_incrementally() {
             with_checkpoint_seq(seq, || change(&mut tenants, &mut model, &mut random, shares));
             if step % 7 > 0 {
                 let outcome = checkpointer.checkpoint(&frozen, header(step), Saveable(clone));
-                assert!(matches!(outcome.unwrap(), CheckpointOutcome::Saved(_)));
+                assert_matches!(outcome.unwrap(), CheckpointOutcome::Saved(_));
             }
             model.iter().for_each(|(id, map)| assert_same(&tenants[id], map, &mut random));
         }

@@ -1,6 +1,7 @@
 //! Tests group commit against a mock engine that can stall, fail and count its fsyncs.
 
 use std::{
+    assert_matches,
     sync::{
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
         mpsc,
@@ -159,7 +160,7 @@ fn commit_position_does_not_trigger_fsync() {
     harness.log().save_committed(LogId { term: 1, index: 0 });
     harness.log = None;
     let written = harness.engine.written.lock();
-    assert!(matches!(written.last(), Some(LogOp::SaveCommitted(_))), "drop must flush the queue");
+    assert_matches!(written.last(), Some(LogOp::SaveCommitted(_)), "drop must flush the queue");
     assert_eq!(harness.engine.syncs.load(SeqCst), syncs);
 }
 

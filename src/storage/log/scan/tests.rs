@@ -1,6 +1,6 @@
 //! Tests the distinction between torn tails and corruption on small synthetic segments.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use bytes::Bytes;
 
@@ -204,7 +204,7 @@ fn segments_must_be_contiguous() {
     assert_corrupt_at(scan_segments(&[short, &second], 0), "0", short.len() - 75);
     let less = [&first[..short.len() - 75], &zeros].concat();
     assert_corrupt_at(scan_segments(&[&less, &second], 0), "0", short.len() - 75);
-    assert!(matches!(scan_segments(&[], 1), Err(StartError::Damaged(_))));
+    assert_matches!(scan_segments(&[], 1), Err(StartError::Damaged(_)));
 
     // The first group in a new segment is torn, including the checkpoint that shares its fsync.
     let mut torn = second.clone();

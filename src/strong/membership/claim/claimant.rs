@@ -96,7 +96,7 @@ impl<R: Runtime> MembershipService<R> {
     pub(crate) async fn store_assignment(&self, assignment: Assignment) -> Result<(), StartError> {
         let (Some(disk), false) = (self.ctx.disk.upgrade(), self.has_log()) else {
             let removal = self.ctx.removal_reason();
-            return Err(StartError::Join(Error::from_coded(Error::Stopped, removal)));
+            return Err(StartError::Join(Error::Stopped(removal)));
         };
         tracing::info!(node = assignment.node, "this replica is empty, and restarts with a new ID");
 

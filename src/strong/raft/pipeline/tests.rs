@@ -20,7 +20,7 @@ use crate::{
     strong::raft::{
         network::RaftClientFactory, tests::storage_suite::empty_store, types::log_id_to_raft,
     },
-    transport::{CallError, Lane, Message, Peer, Service, Transport, rpc},
+    transport::{Lane, Message, Peer, RpcError, Service, Transport, rpc},
     types::ids::LogId,
 };
 
@@ -33,16 +33,17 @@ struct ManualTransport(Mutex<VecDeque<(Request<TokioRuntime>, AppendResponder)>>
 impl Transport for ManualTransport {
     fn call<'a>(
         &'a self,
+        _cluster: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
         assert_eq!(lane, Lane::Log);
         let (responder, response) = oneshot::channel();
         self.0.lock().push_back((codec::decode(&request.body).unwrap(), responder));
         Box::pin(async move {
-            let lost = |_| CallError::Lost { to: to.addr.clone(), reason: "dropped".into() };
+            let lost = |_| RpcError::lost(to, "dropped");
             Ok(rpc::reply(0, &Ok::<_, Error>(response.await.map_err(lost)?)))
         })
     }

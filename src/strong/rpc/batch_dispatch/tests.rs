@@ -1,6 +1,7 @@
 //! Tests of batched requests against real nodes with an in-memory network and disks.
 
 use std::{
+    assert_matches,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -40,7 +41,7 @@ struct ServiceSpy {
 
 impl ServiceSpy {
     async fn serve(&self, requests: impl IntoIterator<Item = Request>) {
-        self.service.get().unwrap().serve_together(requests.into_iter().collect()).await;
+        self.service.get().unwrap().serve_batch(requests.into_iter().collect()).await;
     }
 }
 
@@ -66,7 +67,7 @@ impl Wrapper for SpyTransport {
         if lane == Lane::Control {
             self.spy.control_rpcs.fetch_add(1, Ordering::Relaxed);
         }
-        self.inner.call_explained(cluster, to, lane, request, timeout)
+        self.inner.call(cluster, to, lane, request, timeout)
     }
 }
 
@@ -170,8 +171,8 @@ async fn batched_proposals_fail_independently() {
     let replies = sorted(&replies);
     assert_eq!(replies.len(), 5);
     assert_eq!((&replies[0].1, &replies[2].1), (&sum(10), &sum(15)));
-    assert!(matches!(replies[1].1, Err(Error::Refused(_))), "{:?}", replies[1]);
-    assert!(matches!(replies[3].1, Err(Error::Overloaded(_))), "{:?}", replies[3]);
+    assert_matches!(replies[1].1, Err(Error::Refused(_)), "{:?}", replies[1]);
+    assert_matches!(replies[3].1, Err(Error::Overloaded(_)), "{:?}", replies[3]);
     assert_eq!(replies[4].1, sum(10), "a duplicate within a batch is applied once");
     assert_eq!(node.handle().read(()).await, Ok(15));
     node.shutdown().await;
@@ -194,7 +195,7 @@ async fn batched_proposals_keep_their_own_deadlines() {
         // Shorter than the lease, so that the node is still the leader when the partition heals.
         TokioRuntime::sleep(Duration::from_millis(100)).await;
         let early = sorted(&replies);
-        assert!(matches!(early[..], [(1, Err(Error::Unknown(_)))]), "{early:?}");
+        assert_matches!(early[..], [(1, Err(Error::Unknown(_)))], "{early:?}");
         network.heal();
     };
     tokio::join!(serve, heal);
@@ -222,7 +223,7 @@ async fn queued_proposals_are_rejected_after_lease_expires() {
         };
         TokioRuntime::timeout(Duration::from_secs(2), queued).await.expect("the requests hung");
         for (_, result) in sorted(&replies) {
-            assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
+            assert_matches!(result, Err(Error::NotLeader { .. }));
         }
         assert_eq!(replies.lock().len(), 2);
         assert!(started.elapsed() < Duration::from_millis(20), "the rejection must be prompt");
@@ -284,7 +285,7 @@ async fn batched_reads_keep_their_own_deadlines() {
     let early = async {
         TokioRuntime::sleep(Duration::from_millis(50)).await;
         let replies = replies.lock().clone();
-        assert!(matches!(replies[..], [(1, Err(Error::NotLeader { .. }))]), "{replies:?}");
+        assert_matches!(replies[..], [(1, Err(Error::NotLeader { .. }))], "{replies:?}");
     };
     tokio::join!(nodes[0].1.serve(reads), early);
     assert_eq!(replies.lock().len(), 2);
@@ -323,10 +324,7 @@ async fn panicking_query_does_not_affect_its_batch() {
     let replied_ids: Vec<u128> = replies.lock().iter().map(|(id, _)| *id).collect();
     assert_eq!(replied_ids, [10, 11, 12, 13, 14, 15]);
     let result = node.handle().read(13).await;
-    assert!(
-        matches!(&result, Err(Error::Refused(message)) if message.contains("on purpose")),
-        "{result:?}"
-    );
+    assert_matches!(&result, Err(Error::Refused(message)) if message.text.contains("on purpose"));
     node.shutdown().await;
 }
 
@@ -351,5 +349,5 @@ async fn partly_applied_entry_is_never_visible() {
     let reason = node.stopped().await;
     assert!(reason.contains(&format!("log entry {id}")), "{reason}");
     let result = node.handle().read_local(()).await;
-    assert!(matches!(result, Err(Error::Stopped(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Stopped(_)));
 }

@@ -1,5 +1,7 @@
 //! Tests of how the proposal queue forms batches and distributes outcomes.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{command::proposal::ProposalKind, handle::leadership::LeaderTaskRun};
 
@@ -115,7 +117,7 @@ fn write_from_ended_leader_task_is_rejected() {
         || queue.enqueue(vec![proposal(1, 8)], Timestamp::IfEnabled, Some(&term_guard), 0, None).1;
     let mut in_time = write();
     drop(epoch);
-    assert!(matches!(write().try_recv(), Ok(Err(Error::NotLeader { .. }))));
+    assert_matches!(write().try_recv(), Ok(Err(Error::NotLeader { .. })));
     assert!(in_time.try_recv().is_err(), "the earlier write is still queued");
     assert_eq!(queue.next_batch(true, WIDE).unwrap().required_term(), Some(3));
 }

@@ -406,6 +406,8 @@ pub(crate) fn hold_time_max(time: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -454,10 +456,10 @@ mod tests {
         };
         let excess = Work { commands: 1, bytes: MIB };
 
-        assert!(matches!(overload_at(PAUSE_US, Work::default()), Overload::Normal));
-        assert!(matches!(overload_at(PAUSE_US - 1, excess), Overload::Shedding { .. }));
-        assert!(matches!(overload_at(PAUSE_US, excess), Overload::Paused(_)));
-        assert!(matches!(overload_at(2 * PAUSE_US, excess), Overload::Normal));
+        assert_matches!(overload_at(PAUSE_US, Work::default()), Overload::Normal);
+        assert_matches!(overload_at(PAUSE_US - 1, excess), Overload::Shedding { .. });
+        assert_matches!(overload_at(PAUSE_US, excess), Overload::Paused(_));
+        assert_matches!(overload_at(2 * PAUSE_US, excess), Overload::Normal);
     }
 
     #[test]

@@ -25,7 +25,7 @@ const PEER_TTL_US: u64 = 5_000_000;
 const TRIAL_TTL_US: u64 = 3_000_000;
 
 /// How long one call must run before the node can fail its liveness check.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+const LIVENESS_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Lets other tasks follow the application of an entry, and lets the leader shorten a trial.
 ///

@@ -6,7 +6,7 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::transport::{HandshakeInfo, tcp::pending::QUEUED_MAX};
+use crate::transport::{protocol_version::PROTOCOL_VERSION_MIN, tcp::pending::QUEUED_MAX};
 
 /// The handshake verifies the identity of the node at an address.
 #[tokio::test]
@@ -15,23 +15,25 @@ async fn handshake_rejects_wrong_identity() {
     let server = start_server(options(3), service.clone()).await;
     let to = peer(&server);
     let foreign_client = TcpTransport::client("whistles".into());
-    let reason =
-        expect_not_sent(foreign_client.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
-    assert_eq!(reason, "refused: this is cluster \"bells\", not \"whistles\"");
+    let reason = expect_not_sent(
+        foreign_client.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await,
+    );
+    assert_eq!(reason, "refused: the address belongs to cluster \"bells\", not \"whistles\"");
     let caller = TcpTransport::node(options(2));
     let other = Peer { node: Some(4), ..to.clone() };
-    let reason = expect_not_sent(caller.call(&other, Lane::Log, request("x"), LONG_TIMEOUT).await);
-    assert_eq!(reason, "refused: this is node 3, not node 4");
+    let reason =
+        expect_not_sent(caller.call(0, &other, Lane::Log, request("x"), LONG_TIMEOUT).await);
+    assert_eq!(reason, "refused: the address belongs to node 3, not node 4");
     let replaced = Peer { disk: Some(299), ..to.clone() };
-    let error = caller.call(&replaced, Lane::Log, request("x"), LONG_TIMEOUT).await.unwrap_err();
+    let error = caller.call(0, &replaced, Lane::Log, request("x"), LONG_TIMEOUT).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains("node 3 has a different disk from the one recorded"), "{text}");
     assert!(text.contains("its data was lost, replace it under a new ID"), "{text}");
-    assert!(matches!(error, CallError::NotSent { .. }), "{error:?}");
+    assert!(!error.was_sent(), "{error:?}");
     assert_eq!(service.received(), 0);
     let any_node = Peer { node: None, disk: None, ..to };
     service.release(1);
-    assert!(caller.call(&any_node, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
+    assert!(caller.call(0, &any_node, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
 }
 
 /// The caller checks the IDs in `Welcome` instead of trusting the server to compare them.
@@ -41,9 +43,48 @@ async fn caller_rejects_welcome_from_wrong_node() {
     let (caller, to) = (client(), peer_at(addr, 1));
     let accept = async { RawConnection::accept(&listener, 9).await };
     let (reply, _bare) =
-        tokio::join!(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT), accept);
+        tokio::join!(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT), accept);
     let reason = expect_not_sent(reply);
-    assert!(reason.contains("but this is node 9, not node 1"), "{reason}");
+    assert!(reason.contains("but the address belongs to node 9, not node 1"), "{reason}");
+}
+
+fn too_old() -> HandshakeInfo {
+    HandshakeInfo { protocol_version: PROTOCOL_VERSION_MIN - 1, ..HandshakeInfo::new(0, 0) }
+}
+
+#[tokio::test]
+async fn node_rejects_a_caller_whose_build_is_too_old() {
+    let server = start_server(options(1), echo()).await;
+    for (from, name) in [(Some(2), "node 2"), (None, "the client")] {
+        let stream = TcpStream::connect(server.local_addr().unwrap()).await.unwrap();
+        let mut connection = RawConnection::new(stream);
+        let lane = Lane::Client.to_byte();
+        let hello =
+            Hello { cluster_name: "bells".into(), from, node_id: None, disk_id: None, lane };
+        connection.send(0, handshake(Kind::Hello, &hello, too_old())).await;
+
+        let reply = connection.next().await.message;
+        assert_eq!((reply.kind, reply.rejection_code()), (Kind::Refused, ErrorCode::OlderBuild));
+        let text = String::from_utf8_lossy(&reply.body);
+        assert!(text.starts_with(name) && text.contains("CHANGELOG.md"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn caller_sends_nothing_to_a_node_whose_build_is_too_old() {
+    let (listener, addr) = listener().await;
+    let (caller, to) = (client(), peer_at(addr, 1));
+    let accept = async {
+        let mut connection = RawConnection::new(listener.accept().await.unwrap().0);
+        connection.next().await;
+        let welcome = Welcome { node_id: 1, disk_id: 100 };
+        connection.send(0, handshake(Kind::Welcome, &welcome, too_old())).await;
+        connection.closed().await;
+    };
+    let (reply, ()) =
+        tokio::join!(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT), accept);
+    let error = reply.unwrap_err();
+    assert_eq!((error.code, error.was_sent()), (ErrorCode::OlderBuild, false), "{error}");
 }
 
 /// A service with a cluster ID and a request counter.
@@ -55,7 +96,7 @@ impl Service for ClusterIdService {
         Box::pin(ready(Message { kind: Kind::Reply, ..request }))
     }
 
-    fn passport(&self) -> HandshakeInfo {
+    fn handshake_info(&self) -> HandshakeInfo {
         HandshakeInfo::new(self.0, 1)
     }
 }
@@ -66,7 +107,7 @@ async fn a_call_for_one_cluster_does_not_reach_another() {
     let service = Arc::new(ClusterIdService(7, AtomicUsize::new(0)));
     let node = start_server(options(1), service.clone()).await;
     let (client, to) = (client(), peer(&node));
-    let call = |cluster| client.call_within(cluster, &to, Lane::Client, request("x"), LONG_TIMEOUT);
+    let call = |cluster| client.call(cluster, &to, Lane::Client, request("x"), LONG_TIMEOUT);
     assert_eq!(client.cluster_of(&to), 0, "not connected yet");
     // First while there is no connection, and then while there is one.
     for _ in 0..2 {
@@ -87,7 +128,7 @@ async fn replies_in_any_order_find_their_callers() {
     let (listener, addr) = listener().await;
     let (caller, to) = (client(), peer_at(addr, 1));
     let calls = join_all(
-        (0..20_u8).map(|n| caller.call(&to, Lane::Client, request(vec![n]), LONG_TIMEOUT)),
+        (0..20_u8).map(|n| caller.call(0, &to, Lane::Client, request(vec![n]), LONG_TIMEOUT)),
     );
     let serve = async {
         let mut connection = RawConnection::accept(&listener, 1).await;
@@ -114,7 +155,7 @@ async fn connection_refused_is_not_sent() {
     let (caller, to) = (client(), peer_at(addr, 1));
     for _ in 0..20 {
         let reason =
-            expect_not_sent(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
+            expect_not_sent(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await);
         assert!(reason.starts_with("Connection refused"), "{reason}");
     }
 }
@@ -128,7 +169,8 @@ async fn a_connection_that_breaks_mid_call_is_lost() {
         let mut connection = RawConnection::accept(&listener, 1).await;
         connection.next().await
     };
-    let (reply, _) = tokio::join!(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT), die);
+    let (reply, _) =
+        tokio::join!(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT), die);
     assert_eq!(expect_lost(reply), "closed by the other side");
 }
 
@@ -150,10 +192,10 @@ async fn timeout_is_lost_and_late_reply_is_dropped() {
     };
     let calls = async {
         // Connect first, so that the short timeout does not have to cover the handshake.
-        caller.call(&to, Lane::Client, request("0"), LONG_TIMEOUT).await.unwrap();
-        let first = caller.call(&to, Lane::Client, request("1"), short).await;
+        caller.call(0, &to, Lane::Client, request("0"), LONG_TIMEOUT).await.unwrap();
+        let first = caller.call(0, &to, Lane::Client, request("1"), short).await;
         assert_eq!(expect_lost(first), "timed out");
-        caller.call(&to, Lane::Client, request("2"), LONG_TIMEOUT).await
+        caller.call(0, &to, Lane::Client, request("2"), LONG_TIMEOUT).await
     };
     let (reply, _bare) = tokio::join!(calls, serve);
     assert_eq!(reply.unwrap().body, "second");
@@ -179,11 +221,11 @@ async fn a_silent_connection_is_replaced() {
     let calls = async {
         let watch = Stopwatch::start();
         loop {
-            let call = caller.call(&to, Lane::Client, request("x"), Duration::from_millis(300));
+            let call = caller.call(0, &to, Lane::Client, request("x"), Duration::from_millis(300));
             match call.await {
                 Ok(_) => return watch.elapsed_secs(),
-                Err(CallError::Lost { .. }) => {}
-                Err(CallError::NotSent { .. }) => TokioRuntime::sleep(SECOND / 100).await,
+                Err(error) if error.was_sent() => {}
+                Err(_) => TokioRuntime::sleep(SECOND / 100).await,
             }
         }
     };
@@ -209,10 +251,10 @@ async fn a_slow_request_does_not_break_a_busy_connection() {
             }
         }
     };
-    let slow = caller.call(&to, Lane::Client, request("slow"), Duration::from_millis(1_500));
+    let slow = caller.call(0, &to, Lane::Client, request("slow"), Duration::from_millis(1_500));
     let busy = async {
         for _ in 0..50 {
-            caller.call(&to, Lane::Client, request("quick"), LONG_TIMEOUT).await.unwrap();
+            caller.call(0, &to, Lane::Client, request("quick"), LONG_TIMEOUT).await.unwrap();
             TokioRuntime::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -233,15 +275,16 @@ async fn full_queue_rejects_immediately() {
     let waiting = (0..QUEUED_MAX).map(|_| {
         let (caller, to) = (Arc::clone(&caller), to.clone());
         TokioRuntime::spawn(async move {
-            caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await
+            caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await
         })
     });
     let waiting: Vec<_> = waiting.collect();
     let link = caller.link(&to, Lane::Client).unwrap();
     eventually("send queue full", || link.queued_count() == QUEUED_MAX).await;
-    let reason = expect_not_sent(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
+    let reason =
+        expect_not_sent(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await);
     assert_eq!(reason, "send queue full");
-    let other_lane = caller.call(&to, Lane::Control, request("x"), Duration::from_millis(10));
+    let other_lane = caller.call(0, &to, Lane::Control, request("x"), Duration::from_millis(10));
     assert_eq!(expect_not_sent(other_lane.await), "timed out in the send queue");
     caller.close();
     for waiting in waiting {
@@ -256,7 +299,7 @@ async fn queue_is_bounded_in_bytes() {
     let (_listener, addr) = listener().await;
     let (caller, to) = (client(), peer_at(addr, 1));
     let body = Bytes::from(vec![0; FRAME_BYTES_MAX - HEADER_BYTES]);
-    let call = || caller.call(&to, Lane::Snapshot, request(body.clone()), SECOND);
+    let call = || caller.call(0, &to, Lane::Snapshot, request(body.clone()), SECOND);
     let [first, second, third] = [call(), call(), call()];
     let (first, second, third) = tokio::join!(first, second, third);
     assert_eq!(expect_not_sent(first), "timed out in the send queue");
@@ -264,7 +307,7 @@ async fn queue_is_bounded_in_bytes() {
     assert_eq!(expect_not_sent(third), "send queue full");
     let over = request(vec![0; FRAME_BYTES_MAX]);
     assert!(
-        expect_not_sent(caller.call(&to, Lane::Log, over, SECOND).await).contains("a frame of")
+        expect_not_sent(caller.call(0, &to, Lane::Log, over, SECOND).await).contains("a frame of")
     );
 }
 
@@ -276,7 +319,7 @@ async fn routes_override_addresses() {
     let routes = BTreeMap::from([(1, addr)]);
     let caller = TcpTransport::node(NodeOptions { routes, ..options(2) });
     let to = Peer { addr: "nowhere.invalid:1".into(), node: Some(1), disk: Some(100) };
-    assert!(caller.call(&to, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
+    assert!(caller.call(0, &to, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
 }
 
 #[tokio::test]
@@ -288,7 +331,7 @@ async fn call_uses_connection_that_was_opened_in_advance() {
     let accepted = TokioRuntime::timeout(LONG_TIMEOUT, RawConnection::accept(&listener, 1));
     let mut connection = accepted.await.unwrap();
 
-    let call = caller.call(&to, Lane::Log, request("entries"), LONG_TIMEOUT);
+    let call = caller.call(0, &to, Lane::Log, request("entries"), LONG_TIMEOUT);
     let (reply, ()) = tokio::join!(call, async {
         let frame = connection.next().await;
         connection.send(frame.call_id, Message { kind: Kind::Reply, ..frame.message }).await;

@@ -2,6 +2,8 @@
 //!
 //! Covers malformed and oversized frames, connection limits and stalled peers.
 
+use std::assert_matches;
+
 use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
 use tokio::io::{AsyncReadExt, duplex};
 
@@ -48,13 +50,13 @@ async fn malformed_input_does_not_affect_other_clients() {
     let mut rng = seeded("malformed_input_does_not_affect_other_clients");
     let server = start_server(NodeOptions { connections_max: 10_000, ..options(1) }, echo()).await;
     let (good, to) = (client(), peer(&server));
-    good.call(&to, Lane::Client, request("before"), LONG_TIMEOUT).await.unwrap();
+    good.call(0, &to, Lane::Client, request("before"), LONG_TIMEOUT).await.unwrap();
     for _ in 0..1_000 {
         let mut stream = TcpStream::connect(server.local_addr().unwrap()).await.unwrap();
         // The node may close while it is being written to; that is the point.
         drop(stream.write_all(&garbage(&mut rng)).await);
         drop(stream.shutdown().await);
-        let reply = good.call(&to, Lane::Client, request("meanwhile"), LONG_TIMEOUT).await;
+        let reply = good.call(0, &to, Lane::Client, request("meanwhile"), LONG_TIMEOUT).await;
         assert_eq!(reply.unwrap().body, "meanwhile");
     }
     eventually("only the good one is left", || server.tasks.live_count() == 2).await;
@@ -71,7 +73,7 @@ async fn oversized_frames_are_rejected() {
     assert_eq!(connection.next().await.message.body.len(), 100);
     connection.send(2, request(vec![1; 100_000])).await;
     let refused = rpc::read_reply::<()>(&connection.next().await.message);
-    assert!(matches!(refused, Err(Error::TooLarge(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::TooLarge(_)));
     connection.send(3, request("x")).await;
     assert_eq!(connection.next().await.message.body, "x", "the connection stays open");
     let over = u32::try_from(FRAME_BYTES_MAX + 1).unwrap();
@@ -99,7 +101,8 @@ async fn connection_limit() {
     let first = RawConnection::dial(&server, None, Lane::Client).await;
     let _second = RawConnection::dial(&server, None, Lane::Client).await;
     let (caller, to) = (client(), peer(&server));
-    let reason = expect_not_sent(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
+    let reason =
+        expect_not_sent(caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await);
     assert_eq!(reason, "refused: node 1 has too many connections");
     // Clients must not lock out members, or no leader could be elected.
     let _member = RawConnection::dial(&server, Some(2), Lane::Control).await;
@@ -138,7 +141,7 @@ async fn stalled_write_times_out() {
     let (mut writer, reader): (DuplexStream, DuplexStream) = duplex(64);
     let mut slices = [std::io::IoSlice::new(&[0; 1_000])];
     let ended = super::stream::write_all(&mut writer, &mut slices).await.unwrap_err();
-    assert!(matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading")));
+    assert_matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading"));
     drop(reader);
 }
 
@@ -149,7 +152,7 @@ async fn stalled_flush_times_out() {
     let mut writer = tokio::io::BufWriter::with_capacity(10_000, writer);
     let mut slices = [std::io::IoSlice::new(&[0; 1_000])];
     let ended = super::stream::write_all(&mut writer, &mut slices).await.unwrap_err();
-    assert!(matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading")));
+    assert_matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading"));
     drop(reader);
 }
 

@@ -31,7 +31,7 @@ use crate::{
     error::Error,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     transport::{
-        Kind, rpc,
+        CallError, HandshakeInfo, Kind, rpc,
         wire::{self, Frame, HELLO_BYTES_MAX, Hello, Welcome},
     },
 };
@@ -138,7 +138,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 /// Calls until a call succeeds, for links that need a moment to come back.
 async fn call_until_ok(from: &TcpTransport, to: &Peer, lane: Lane) {
     for _ in 0..3_000 {
-        match from.call(to, lane, request("again"), SECOND).await {
+        match from.call(0, to, lane, request("again"), SECOND).await {
             Ok(reply) => return assert_eq!(reply.body, "again"),
             Err(_) => TokioRuntime::sleep(Duration::from_millis(10)).await,
         }
@@ -146,18 +146,22 @@ async fn call_until_ok(from: &TcpTransport, to: &Peer, lane: Lane) {
     panic!("{to} never answered");
 }
 
-fn expect_not_sent(result: Result<Message, CallError>) -> String {
-    match result {
+fn expect_not_sent(result: Result<Message, RpcError>) -> String {
+    match result.map_err(|failure| failure.error) {
         Err(CallError::NotSent { reason, .. }) => reason,
         other => panic!("not NotSent: {other:?}"),
     }
 }
 
-fn expect_lost(result: Result<Message, CallError>) -> String {
-    match result {
+fn expect_lost(result: Result<Message, RpcError>) -> String {
+    match result.map_err(|failure| failure.error) {
         Err(CallError::Lost { reason, .. }) => reason,
         other => panic!("not Lost: {other:?}"),
     }
+}
+
+fn handshake(kind: Kind, body: &impl serde::Serialize, info: HandshakeInfo) -> Message {
+    Message { kind, request: info.to_header(), body: codec::encode_tagged(body).into() }
 }
 
 /// A raw socket on which the test sends and receives frames.
@@ -184,9 +188,7 @@ impl RawConnection {
             disk_id: None,
             lane: lane.to_byte(),
         };
-        connection
-            .send(0, wire::message_without_request_id(Kind::Hello, codec::encode_tagged(&hello)))
-            .await;
+        connection.send(0, handshake(Kind::Hello, &hello, HandshakeInfo::new(0, 0))).await;
         assert_eq!(connection.next().await.message.kind, Kind::Welcome);
         connection
     }
@@ -195,8 +197,8 @@ impl RawConnection {
     async fn accept(listener: &TcpListener, node: u64) -> Self {
         let mut connection = Self::new(listener.accept().await.unwrap().0);
         assert_eq!(connection.next().await.message.kind, Kind::Hello);
-        let welcome = codec::encode_tagged(&Welcome { node_id: node, disk_id: node * 100 });
-        connection.send(0, wire::message_without_request_id(Kind::Welcome, welcome)).await;
+        let welcome = Welcome { node_id: node, disk_id: node * 100 };
+        connection.send(0, handshake(Kind::Welcome, &welcome, HandshakeInfo::new(0, 0))).await;
         connection
     }
 

@@ -158,7 +158,7 @@ async fn member_at_a_remembered_ip_still_checks_its_caller() {
         fn admit(
             &self,
             caller: crate::transport::Caller,
-        ) -> BoxFuture<'static, Result<(), String>> {
+        ) -> BoxFuture<'static, Result<(), CodedError>> {
             Box::pin(ready(if caller.knows_disk { Err("rejects a clone".into()) } else { Ok(()) }))
         }
     }
@@ -170,7 +170,7 @@ async fn member_at_a_remembered_ip_still_checks_its_caller() {
     caller.warm_up_dns(&to.addr).await;
     unpublish(&to.addr);
 
-    let reason = expect_not_sent(caller.call(&to, Lane::Log, request("x"), LONG_TIMEOUT).await);
+    let reason = expect_not_sent(caller.call(0, &to, Lane::Log, request("x"), LONG_TIMEOUT).await);
     assert!(reason.contains("rejects a clone"), "{reason}");
 }
 

@@ -1,6 +1,6 @@
 //! Tests the server's framing, lane ordering, batching and flow control with well-behaved peers.
 
-use std::sync::atomic::AtomicBool;
+use std::{assert_matches, sync::atomic::AtomicBool};
 
 use futures_util::future::join_all;
 
@@ -24,12 +24,12 @@ async fn echo_on_each_lane() {
         for size in [0, 1, 1_000, 100_000, 1 << 20] {
             let sent = request(vec![7; size]);
             let reply =
-                caller.call(&peer(&server), lane, sent.clone(), LONG_TIMEOUT).await.unwrap();
+                caller.call(0, &peer(&server), lane, sent.clone(), LONG_TIMEOUT).await.unwrap();
             assert_eq!(reply, Message { kind: Kind::Reply, ..sent }, "{lane:?} {size}");
         }
     }
     let large = request(vec![1; 20 << 20]);
-    assert!(caller.call(&peer(&server), Lane::Log, large, LONG_TIMEOUT).await.is_ok());
+    assert!(caller.call(0, &peer(&server), Lane::Log, large, LONG_TIMEOUT).await.is_ok());
 }
 
 /// Frame boundaries are independent of packet boundaries.
@@ -73,7 +73,7 @@ async fn in_order_lanes_are_in_order() {
     let (caller, to) = (TcpTransport::node(options(2)), peer(&server));
     for lane in [Lane::Log, Lane::Snapshot] {
         seen.lock().clear();
-        let calls = (0..100).map(|n| caller.call(&to, lane, request(vec![n; 4]), LONG_TIMEOUT));
+        let calls = (0..100).map(|n| caller.call(0, &to, lane, request(vec![n; 4]), LONG_TIMEOUT));
         for (n, reply) in (0..100).zip(join_all(calls).await) {
             assert_eq!(reply.unwrap().body, vec![n; 4]);
         }
@@ -115,11 +115,11 @@ async fn consecutive_requests_of_one_kind_are_batched() {
             Box::pin(ready(Message { kind: Kind::Reply, ..request }))
         }
 
-        fn shares(&self, kind: Kind) -> bool {
+        fn is_batchable(&self, kind: Kind) -> bool {
             kind != Kind::Status
         }
 
-        fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+        fn serve_batch(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
             self.0.lock().push((requests[0].message.kind, requests.len()));
             for Request { message, answer, .. } in requests {
                 answer(Message { kind: Kind::Reply, ..message });
@@ -161,7 +161,8 @@ async fn unordered_lanes_serve_concurrently() {
     let (caller, to) = (TcpTransport::node(options(2)), peer(&server));
     for lane in [Lane::Control, Lane::Client] {
         let before = service.received();
-        let calls = join_all((0..50).map(|_| caller.call(&to, lane, request("x"), LONG_TIMEOUT)));
+        let calls =
+            join_all((0..50).map(|_| caller.call(0, &to, lane, request("x"), LONG_TIMEOUT)));
         let release = async {
             eventually("all begun", || service.received() == before + 50).await;
             service.release(50);
@@ -200,7 +201,8 @@ async fn large_requests_take_more_slots() {
     let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     let calls = join_all(
-        (0..40).map(|_| caller.call(&to, Lane::Control, request(vec![0; 1 << 20]), LONG_TIMEOUT)),
+        (0..40)
+            .map(|_| caller.call(0, &to, Lane::Control, request(vec![0; 1 << 20]), LONG_TIMEOUT)),
     );
     let release = async {
         eventually("as many as fit", || service.received() == 31).await;
@@ -223,7 +225,7 @@ fn with_prompt_status(gated: &Arc<GatedService>) -> Arc<dyn Service> {
 
 async fn probe(caller: &TcpTransport, to: &Peer) {
     let status = Message { kind: Kind::Status, ..request("") };
-    caller.call(to, Lane::Client, status, LONG_TIMEOUT / 4).await.unwrap();
+    caller.call(0, to, Lane::Client, status, LONG_TIMEOUT / 4).await.unwrap();
 }
 
 #[tokio::test]
@@ -234,7 +236,7 @@ async fn probe_overtakes_more_commands_than_the_connection_has_slots_for() {
         let (caller, to) = (client(), peer(&server));
         let command = request(vec![0; bytes]);
 
-        let write = |_| caller.call(&to, Lane::Client, command.clone(), LONG_TIMEOUT);
+        let write = |_| caller.call(0, &to, Lane::Client, command.clone(), LONG_TIMEOUT);
         let probe_and_release = async {
             eventually("the commands arrive", || service.received() >= sent).await;
             probe(&caller, &to).await;
@@ -253,7 +255,7 @@ async fn cancelled_commands_keep_their_slots_until_they_are_answered() {
     let server = start_server(options(1), with_prompt_status(&service)).await;
     let (caller, to) = (client(), peer(&server));
     let command = request(vec![0; 1 << 20]);
-    let write = |timeout| caller.call_explained(0, &to, Lane::Client, command.clone(), timeout);
+    let write = |timeout| caller.call(0, &to, Lane::Client, command.clone(), timeout);
     tokio::select! {
         _ = join_all((0..16).map(|_| write(LONG_TIMEOUT))) => panic!("the gate is closed"),
         () = eventually("the commands arrive", || service.received() == 16) => {}
@@ -293,11 +295,11 @@ async fn oversized_reply_becomes_error() {
     let (caller, to) = (client(), peer(&server));
     let error_for = async |kind| {
         let request = Message { kind, ..request("x") };
-        let reply = caller.call(&to, Lane::Client, request, LONG_TIMEOUT).await.unwrap();
+        let reply = caller.call(0, &to, Lane::Client, request, LONG_TIMEOUT).await.unwrap();
         rpc::read_reply::<()>(&reply).unwrap_err()
     };
     let read = error_for(Kind::Read).await;
-    assert!(matches!(read, Error::TooLarge(_)), "{read}");
+    assert_matches!(read, Error::TooLarge(_));
     let write = error_for(Kind::Propose).await;
     assert!(
         write.is_applied_without_response() && write.to_string().contains("carried out"),

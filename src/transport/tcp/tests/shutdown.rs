@@ -1,5 +1,7 @@
 //! Tests that restarts, shutdown, idle timeouts and cancellation leak no tasks or requests.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Links reconnect to a node that restarts on the same port.
@@ -11,7 +13,7 @@ async fn reconnects_after_server_restart() {
         call_until_ok(&caller, &to, Lane::Client).await;
         server.close();
         server.closed().await;
-        let down = caller.call(&to, Lane::Client, request("x"), SECOND).await;
+        let down = caller.call(0, &to, Lane::Client, request("x"), SECOND).await;
         assert!(down.is_err());
         server = start_server(NodeOptions { listen: to.addr.clone(), ..options(1) }, echo()).await;
     }
@@ -25,7 +27,9 @@ async fn close_releases_all_resources() {
     let (caller, to) = (Arc::new(client()), peer(&server));
     let calls = [Lane::Control, Lane::Log, Lane::Client].map(|lane| {
         let (caller, to) = (Arc::clone(&caller), to.clone());
-        TokioRuntime::spawn(async move { caller.call(&to, lane, request("x"), LONG_TIMEOUT).await })
+        TokioRuntime::spawn(
+            async move { caller.call(0, &to, lane, request("x"), LONG_TIMEOUT).await },
+        )
     });
     eventually("begun", || service.received() == 3).await;
     caller.close();
@@ -33,7 +37,7 @@ async fn close_releases_all_resources() {
         assert_eq!(expect_lost(call.await.unwrap()), "the transport was closed");
     }
     caller.closed().await;
-    let after = caller.call(&to, Lane::Control, request("x"), LONG_TIMEOUT).await;
+    let after = caller.call(0, &to, Lane::Control, request("x"), LONG_TIMEOUT).await;
     assert_eq!(expect_not_sent(after), "the transport is closed");
     server.close();
     server.closed().await;
@@ -48,7 +52,7 @@ async fn dropping_server_fails_in_flight_calls() {
     let service = GatedService::new();
     let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
-    let call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);
+    let call = caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT);
     let stop = async {
         eventually("begun", || service.received() == 1).await;
         drop(server);
@@ -67,7 +71,7 @@ async fn unused_links_end() {
     let to = peer(&server);
     for _ in 0..3 {
         for lane in [Lane::Client, Lane::Control] {
-            assert!(caller.call(&to, lane, request("x"), LONG_TIMEOUT).await.is_ok());
+            assert!(caller.call(0, &to, lane, request("x"), LONG_TIMEOUT).await.is_ok());
         }
         eventually("no link", || caller.links.lock().is_empty()).await;
         eventually("no task", || caller.tasks.live_count() == 0).await;
@@ -83,7 +87,7 @@ async fn no_call_is_lost_between_two_links() {
     caller.idle_timeout = Some(Duration::from_millis(1));
     let to = peer(&server);
     for _ in 0..300 {
-        caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await.unwrap();
+        caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT).await.unwrap();
         let pause = Duration::from_micros(TokioRuntime::random_below(4_000));
         TokioRuntime::sleep(pause).await;
     }
@@ -97,7 +101,7 @@ async fn cancelled_calls_are_removed() {
     let (caller, to) = (client(), peer(&server));
     for _ in 0..10 {
         let read = Message { kind: Kind::Read, ..request("x") };
-        let call = caller.call(&to, Lane::Client, read, LONG_TIMEOUT);
+        let call = caller.call(0, &to, Lane::Client, read, LONG_TIMEOUT);
         assert!(TokioRuntime::timeout(SECOND / 20, call).await.is_err());
     }
     assert!(caller.link(&to, Lane::Client).unwrap().is_idle());
@@ -113,7 +117,7 @@ async fn only_nodes_listen_and_only_once() {
     assert!(again.contains("already listening"), "{again}");
     let taken = NodeOptions { listen: peer(&server).addr, ..options(2) };
     let taken = TcpTransport::node(taken).listen(echo()).await.unwrap_err();
-    assert!(matches!(taken, StartError::Bind { .. }), "{taken}");
+    assert_matches!(taken, StartError::Bind { .. });
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -129,18 +133,18 @@ fn call_fails_after_link_runtime_shutdown() {
     let (caller, to) = (Arc::new(client()), peer(&server));
     let mut call = {
         let (caller, to) = (Arc::clone(&caller), to.clone());
-        Box::pin(async move { caller.call(&to, Lane::Client, request("x"), SECOND).await })
+        Box::pin(async move { caller.call(0, &to, Lane::Client, request("x"), SECOND).await })
     };
     // Poll long enough to spawn the link's task.
     first.block_on(async { drop(TokioRuntime::timeout(SECOND / 10, &mut call).await) });
     drop((call, first));
     let (tx, rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let call = runtime().block_on(caller.call(&to, Lane::Client, request("x"), SECOND));
+        let call = runtime().block_on(caller.call(0, &to, Lane::Client, request("x"), SECOND));
         tx.send(call).unwrap();
     });
     let call = rx.recv_timeout(LONG_TIMEOUT).expect("the call does not end");
-    assert!(matches!(call, Err(CallError::NotSent { .. })), "{call:?}");
+    assert_matches!(call, Err(error) if !error.was_sent());
 }
 
 /// Timeouts must fire even if the link's runtime exists but is not being polled.
@@ -149,9 +153,9 @@ fn call_times_out_while_link_runtime_is_stalled() {
     let (first, second) = (runtime(), runtime());
     let server = second.block_on(start_server(options(1), echo()));
     let (caller, to) = (client(), peer(&server));
-    let early = caller.call(&to, Lane::Client, request("x"), SECOND);
+    let early = caller.call(0, &to, Lane::Client, request("x"), SECOND);
     first.block_on(async { drop(TokioRuntime::timeout(SECOND / 10, early).await) });
-    let call = caller.call(&to, Lane::Client, request("x"), SECOND);
+    let call = caller.call(0, &to, Lane::Client, request("x"), SECOND);
     let call = second.block_on(async { TokioRuntime::timeout(LONG_TIMEOUT, call).await });
     assert_eq!(
         expect_not_sent(call.expect("the call does not end")),
@@ -168,7 +172,7 @@ fn sent_call_is_lost_while_link_runtime_is_stalled() {
     let (caller, to) = (client(), peer(&server));
     first.block_on(async { caller.preconnect(&to, Lane::Client) });
 
-    let mut call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);
+    let mut call = caller.call(0, &to, Lane::Client, request("x"), LONG_TIMEOUT);
     second.block_on(async {
         tokio::time::pause();
         TokioRuntime::timeout(SECOND, &mut call).await.unwrap_err();

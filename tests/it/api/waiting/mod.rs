@@ -22,7 +22,7 @@ use sixbells::{
 
 use crate::support::{Call, Cluster, Hosts, addr, intercept};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 thread_local! {
     /// How often `get` has run. On the paused clock, a whole cluster runs on the test's thread.
@@ -164,7 +164,7 @@ struct Faults {
 }
 
 /// Replaces a poll for a turn with a request that no build knows.
-fn as_seen_by_old_build(mut call: Call) -> Call {
+fn as_unknown_request(mut call: Call) -> Call {
     const TURN: u8 = 0x19;
     if call.request.kind == Kind::Status && call.request.body.first() == Some(&TURN) {
         call.request.body = [&[0xf0], &call.request.body[1..]].concat().into();
@@ -188,7 +188,7 @@ impl Service {
             let faults = shared.clone();
             intercept(transport, move |call| {
                 let Faults { log_delay, has_old_leader } = *faults.lock().unwrap();
-                let call = if has_old_leader { as_seen_by_old_build(call) } else { call };
+                let call = if has_old_leader { as_unknown_request(call) } else { call };
                 async move {
                     if let Some((node, delay)) = log_delay
                         && call.lane == Lane::Log

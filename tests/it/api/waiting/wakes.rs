@@ -203,8 +203,7 @@ async fn one_client_holds_ten_thousand_watches() {
         }
         app.set(1, Some(1)).await.unwrap();
     };
-    let both =
-        TokioRuntime::timeout(Duration::from_secs(120), async { tokio::join!(events, write) });
+    let both = TokioRuntime::timeout(Duration::from_mins(2), async { tokio::join!(events, write) });
     assert_eq!(both.await.unwrap().0, Ok(vec![true; 10_000]));
     cluster.shut_down(1).await;
 }

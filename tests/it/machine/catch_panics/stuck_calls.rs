@@ -1,6 +1,6 @@
 //! Tests that a command that outlasts `request_timeout` is kept out of the log.
 
-use std::{io, mem};
+use std::{assert_matches, io, mem};
 
 use super::{Command::EndlessIfOdd, *};
 
@@ -91,7 +91,7 @@ async fn an_endless_command_pauses_writes_once() {
 
     result.unwrap_err();
     let limit = Config::default().request_timeout + Duration::from_secs(1);
-    assert!(matches!(pauses[..], [pause] if pause < limit), "{pauses:?}");
+    assert_matches!(pauses[..], [pause] if pause < limit, "{pauses:?}");
     cluster.assert_all_have(&[1]).await;
     let why = cluster.node(3).why().await;
     assert_eq!(why.findings[0].cause, Cause::StuckCall, "{why}");

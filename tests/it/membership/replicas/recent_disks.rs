@@ -7,7 +7,7 @@ use sixbells::storage::Disk;
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{addr, eventually, sleep_secs, tar};
 
-const DAY: Duration = Duration::from_secs(24 * 3_600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The wall clock is not paused, so this interval has passed at the next check.
 const MOMENT: Duration = Duration::from_nanos(1);
@@ -83,7 +83,7 @@ fn corrupt_heal_marker_is_ignored() {
 #[test]
 fn only_one_of_two_simultaneous_claims_heals() {
     with_empty_fleet(5, async |fleet| {
-        fleet.heal_interval = Duration::from_secs(3_600);
+        fleet.heal_interval = Duration::from_hours(1);
         fleet.start_all();
         fleet.assert_serves(&[1, 2, 3, 4, 5]).await;
         fleet.network.delay(Duration::from_millis(20));

@@ -1,6 +1,6 @@
 //! Tests the reader behind `sixbells log`.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use sixbells::{LogEngine, StartError, offline::LogReader, storage::open_log};
 
@@ -47,7 +47,7 @@ async fn only_a_stopped_node_is_reported_as_damaged() {
     assert_fails(reader.next_commands(), "a running node may be changing the log");
     assert_fails(logged_commands(copy.path()), "a running node may be changing the log");
     drop(running);
-    assert!(matches!(logged_commands(copy.path()), Err(StartError::Damaged(_))));
+    assert_matches!(logged_commands(copy.path()), Err(StartError::Damaged(_)));
 }
 
 #[test]

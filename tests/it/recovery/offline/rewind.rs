@@ -1,6 +1,6 @@
 //! Tests that a rewind yields a state that the cluster had, or fails.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use sixbells::{Config, LogEngine, StartError, StateMachine, offline};
 use tempfile::TempDir;
@@ -271,7 +271,7 @@ async fn sled_directory_is_rewound_only_once_its_node_has_stopped() {
     node.handle().write((1, HOUR_MS)).await.unwrap();
     let Seen { position, state } = node.handle().write((2, HOUR_MS)).await.unwrap();
 
-    assert!(matches!(rewind::<1>(&dir, position, None), Err(StartError::Locked(_))));
+    assert_matches!(rewind::<1>(&dir, position, None), Err(StartError::Locked(_)));
     node.shutdown().await;
     assert_eq!(rewind::<1>(&dir, position, None).unwrap(), state);
     assert_fails(logged_commands(dir.path()), "sled log engine");

@@ -9,8 +9,8 @@
 //! `SIXBELLS_ATTEMPTS` and `SIXBELLS_RESTARTS` raise these bounds.
 //!
 //! Raft is reduced to what the bootstrap sees of it: a node with a log can call any other node as a
-//! member, copy its log to a node with the same cluster ID, and be force-recovered. Votes and older
-//! builds are left to the simulator and the integration tests.
+//! member, copy its log to a node with the same cluster ID, and be force-recovered. Votes are left
+//! to the simulator and the integration tests.
 
 mod state;
 mod tests;

@@ -69,7 +69,7 @@ mod tests {
         assert!(received.is_some());
 
         let report = |_| panic!("a short check was reported");
-        assert_eq!(report_while(Duration::from_secs(3600), report, || 7), 7);
+        assert_eq!(report_while(Duration::from_hours(1), report, || 7), 7);
     }
 
     #[test]

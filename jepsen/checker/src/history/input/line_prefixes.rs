@@ -72,6 +72,8 @@ fn find_event_start(line: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const EVENT: &str = r#"{"process":0,"type":"invoke","f":"read"}"#;
@@ -89,7 +91,7 @@ mod tests {
         for input in
             [EVENT, "[\n{\"process\": 1}", "{:process 1, :value \"{\\\"type\\\"\"}", &log, "", "#x"]
         {
-            assert!(matches!(strip_prefixes(input.as_bytes()), Cow::Borrowed(_)), "{input}");
+            assert_matches!(strip_prefixes(input.as_bytes()), Cow::Borrowed(_), "{input}");
         }
     }
 }

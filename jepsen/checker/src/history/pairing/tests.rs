@@ -1,5 +1,7 @@
 //! Tests of pairing: incomplete operations, the choice of clock, and malformed histories.
 
+use std::assert_matches;
+
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -94,10 +96,10 @@ fn pairs_events_incrementally() {
     let mut pairing = Pairing::new(Clock::Nanoseconds);
     let mut push = |event| pairing.push(event).map(|paired| (paired, pairing.in_flight()));
     let (invoked, in_flight) = push(event(1, 0, Invoke, "write")).unwrap();
-    assert!(matches!(invoked, Paired::Invoked(operation) if operation.returned.is_none()));
+    assert_matches!(invoked, Paired::Invoked(operation) if operation.returned.is_none());
     assert_eq!(in_flight, 1);
     let nemesis = Event { process: Process::Nemesis, ..event(2, 0, Info, "kill") };
-    assert!(matches!(push(nemesis).unwrap(), (Paired::Nemesis(_), 1)));
+    assert_matches!(push(nemesis).unwrap(), (Paired::Nemesis(_), 1));
     push(event(3, 1, Invoke, "read")).unwrap();
     for (time, process, event_type, number, outcome) in
         [(4, 1, Ok, 1, Outcome::Ok), (5, 0, Fail, 0, Outcome::Fail)]

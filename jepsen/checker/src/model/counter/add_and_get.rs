@@ -85,6 +85,8 @@ impl HistoryModel for AddAndGetCounter {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::history::{Clock, Format, Operations};
     use crate::linearizable::{Verdict, check_operations};
@@ -110,7 +112,7 @@ mod tests {
     /// fails.
     #[test]
     fn add_results_are_checked_as_totals() {
-        assert!(matches!(check_adds([1, 2, 3]), Verdict::Linearizable { .. }));
-        assert!(matches!(check_adds([1, 2, 2]), Verdict::Violation { .. }));
+        assert_matches!(check_adds([1, 2, 3]), Verdict::Linearizable { .. });
+        assert_matches!(check_adds([1, 2, 2]), Verdict::Violation { .. });
     }
 }

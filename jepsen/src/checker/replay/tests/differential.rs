@@ -204,7 +204,7 @@ fn is_complete<S: StateMachine>(run: &GeneratedRun<S>) -> bool {
 
 /// Asserts that the reported counterexample is not linearizable, and that it is minimal.
 fn assert_minimal<S: StateMachine>(operations: &[Typed<S>], replay: &str) {
-    let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
+    let mut budget = Budget::new(Duration::from_mins(1), 1 << 30);
     let spec = MachineModel::from_operations(operations);
     let (calls, sources) = to_calls(operations);
     let verdict = linearizable::check(&calls, &spec, &mut budget);

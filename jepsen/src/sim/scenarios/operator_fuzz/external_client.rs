@@ -36,7 +36,7 @@ pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(25);
 /// costs another second.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(12);
 
-const SUSPEND_DURATION: Duration = Duration::from_secs(3_600);
+const SUSPEND_DURATION: Duration = Duration::from_hours(1);
 
 /// A client behind a load balancer, with a watch on the cluster's state.
 pub(super) struct ExternalClient<S: StateMachine> {

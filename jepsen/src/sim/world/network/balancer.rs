@@ -12,7 +12,7 @@ use std::{
 use sixbells::{
     ErrorCode, StartError,
     runtime::AsyncRuntime,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport},
+    transport::{BoxFuture, Lane, Message, Peer, RpcError, Service, Transport},
 };
 
 use super::SimNetwork;
@@ -51,17 +51,6 @@ impl LoadBalancer {
 impl Transport for LoadBalancer {
     fn call<'a>(
         &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(0, to, lane, request, timeout);
-        Box::pin(async { call.await.map_err(|failure| failure.error) })
-    }
-
-    fn call_explained<'a>(
-        &'a self,
         cluster: u64,
         to: &'a Peer,
         lane: Lane,
@@ -82,7 +71,7 @@ impl Transport for LoadBalancer {
                 return not_sent(ErrorCode::OtherCluster);
             }
             let node = Peer { addr: self.backend(), ..to.clone() };
-            self.inner.call_explained(cluster, &node, lane, request, timeout).await
+            self.inner.call(cluster, &node, lane, request, timeout).await
         })
     }
 

@@ -131,18 +131,20 @@ impl SimNetwork {
         let is_connected = self.lock().is_connected(&envelope);
         // A batch bypasses `admit`, so the client lane checks the cluster ID here. On the other lanes,
         // the service decides first, because an empty node may adopt the caller's ID.
-        let server_passport = match &service {
+        let server_info = match &service {
             Some(service) if !is_connected && envelope.lane == Lane::Client => {
-                Some(service.passport())
+                Some(service.handshake_info())
             }
             _ => None,
         };
-        let arrival = self.lock().admit(&envelope, server_passport);
+        let arrival = self.lock().admit(&envelope, server_info);
         if let (Some(service), Arrival::Rejected(reason)) = (service, &arrival) {
             // The node reads its own clock, which may differ from that of the harness.
             let Envelope { link, caller, .. } = envelope;
-            match (reason.fact, envelope.to.node) {
-                (ErrorCode::OtherDisk, _) => world::on(link.to, || service.mistaken(caller)),
+            match (reason.code, envelope.to.node) {
+                (ErrorCode::OtherDisk, _) => {
+                    world::on(link.to, || service.on_disk_id_mismatch(caller));
+                }
                 (ErrorCode::OtherNode, Some(node)) => {
                     world::on(link.to, || service.on_node_id_mismatch(caller, node));
                 }
@@ -236,7 +238,9 @@ impl SimNetwork {
         let addr = envelope.to.addr.clone();
         let kind = envelope.request.kind;
         let service = self.lock().listeners.get(&addr).map(|listener| listener.service.clone());
-        if envelope.lane != Lane::Client || !service.is_some_and(|service| service.shares(kind)) {
+        if envelope.lane != Lane::Client
+            || !service.is_some_and(|service| service.is_batchable(kind))
+        {
             return Some(envelope);
         }
         let first = self.lock().listeners.get_mut(&addr).is_some_and(|listener| {
@@ -276,7 +280,7 @@ impl SimNetwork {
             let remaining = timeout.saturating_sub(world::now().saturating_sub(sent));
             Request { message: request, remaining, answer: Box::new(answer) }
         });
-        let served = service.serve_together(requests.collect());
+        let served = service.serve_batch(requests.collect());
         select(pin!(close_signal.acquire()), served).await;
     }
 
@@ -298,7 +302,7 @@ impl SimNetwork {
             let closed = pin!(close_signal.acquire());
             let served = async {
                 if !is_connected {
-                    if let Err(reason) = service.admit_explained(caller).await {
+                    if let Err(reason) = service.admit(caller).await {
                         network.lock().conditions.record_fault(MessageFault::Refused);
                         return CallOutcome::Rejected(reason);
                     }
@@ -405,25 +409,23 @@ impl NetworkState {
     }
 
     /// Decides whether an arriving request is dropped, rejected or accepted, and counts any fault.
-    fn admit(&mut self, envelope: &Envelope, server_passport: Option<HandshakeInfo>) -> Arrival {
+    fn admit(&mut self, envelope: &Envelope, server_info: Option<HandshakeInfo>) -> Arrival {
         if self.conditions.drop_if_cut(envelope.link) {
             return Arrival::Dropped;
         }
 
-        let check_cluster = |server_passport: HandshakeInfo| {
-            server_passport
-                .fits(envelope.caller.passport)
-                .map_err(|text| ErrorCode::OtherCluster.with_message(text))
+        let check_cluster = |server_info: HandshakeInfo| {
+            server_info.check_same_cluster(envelope.caller.handshake_info)
         };
         let handshake = self.check_handshake(envelope);
-        match handshake.as_ref().map_err(|reason| reason.fact) {
+        match handshake.as_ref().map_err(|reason| reason.code) {
             Ok(()) => drop(self.last_contact.insert(envelope.link, world::now())),
             Err(ErrorCode::OtherDisk) => {
                 self.last_disk_mismatch.insert(envelope.link.to, world::now());
             }
             Err(_) => {}
         }
-        if let Err(reason) = handshake.and(server_passport.map_or(Ok(()), check_cluster)) {
+        if let Err(reason) = handshake.and(server_info.map_or(Ok(()), check_cluster)) {
             self.conditions.record_fault(MessageFault::Refused);
             return Arrival::Rejected(reason);
         }
@@ -451,11 +453,14 @@ impl NetworkState {
             return Err(rejection_error(*code));
         }
         if *cluster != envelope.cluster {
-            let text = format!("this is cluster {cluster:?}, not {:?}", envelope.cluster);
+            let text =
+                format!("the address belongs to cluster {cluster:?}, not {:?}", envelope.cluster);
             return Err(ErrorCode::OtherClusterName.with_message(text));
         }
         if envelope.to.node.is_some_and(|expected| expected != *node) {
-            return Err(ErrorCode::OtherNode.with_message(format!("this is node {node}")));
+            return Err(
+                ErrorCode::OtherNode.with_message(format!("the address belongs to node {node}"))
+            );
         }
         if envelope.to.disk.is_some_and(|expected| expected != *disk) {
             return Err(ErrorCode::OtherDisk
@@ -496,9 +501,7 @@ impl CallOutcome {
 /// Returns the error that a caller receives on a link that rejects calls.
 fn rejection_error(code: ErrorCode) -> CodedError {
     code.with_message(match code {
-        ErrorCode::OtherSecret => {
-            "handshake: it has another secret, or a certificate of another authority"
-        }
+        ErrorCode::OtherSecret => "handshake: the peer has a different secret",
         ErrorCode::OneSidedTls => "handshake: only one side uses TLS",
         ErrorCode::CertificateName => "handshake: its certificate lacks the name of its host",
         ErrorCode::NameNotFound => "the name of its host cannot be resolved",

@@ -317,7 +317,7 @@ impl SimNetwork {
     /// Returns the cluster ID of the node listening at `addr`, which is 0 until the node has one.
     pub(crate) fn cluster_at(&self, addr: &str) -> Option<u64> {
         let service = self.lock().listeners.get(addr).map(|listener| listener.service.clone());
-        service.map(|service| service.passport().cluster)
+        service.map(|service| service.handshake_info().cluster)
     }
 
     /// Returns when a call from host `from` last reached its intended node on host `to`.

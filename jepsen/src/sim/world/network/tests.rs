@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, iter::zip};
 use futures_util::future::{join, join_all};
 use sixbells::{
     runtime::AsyncRuntime,
-    transport::{BoxFuture, CallError, Kind, Message, Peer},
+    transport::{BoxFuture, CallError, Kind, Message, Peer, RpcError},
 };
 
 use super::*;
@@ -83,15 +83,15 @@ impl NetworkFixture {
         Self { network, caller, server, served }
     }
 
-    async fn call(&self, lane: Lane, body: &str) -> Result<String, CallError> {
+    async fn call(&self, lane: Lane, body: &str) -> Result<String, RpcError> {
         let request = Message { kind: Kind::Propose, request: 7, body: body.to_owned().into() };
-        let reply = self.caller.call(&peer(2), lane, request, TIMEOUT).await?;
+        let reply = self.caller.call(0, &peer(2), lane, request, TIMEOUT).await?;
         Ok(String::from_utf8_lossy(&reply.body).into_owned())
     }
 
-    async fn call_to(&self, to: &Peer) -> Result<Message, CallError> {
+    async fn call_to(&self, to: &Peer) -> Result<Message, RpcError> {
         let request = Message { kind: Kind::Vote, request: 0, body: "x".into() };
-        self.caller.call(to, Lane::Control, request, TIMEOUT).await
+        self.caller.call(0, to, Lane::Control, request, TIMEOUT).await
     }
 
     /// Returns the bodies of the requests that the server has started, in order.
@@ -111,8 +111,8 @@ fn run<T>(seed: u64, main: impl Future<Output = T>) -> (T, RunStats) {
     (result.unwrap(), traces)
 }
 
-fn reason(result: Result<impl fmt::Debug, CallError>) -> String {
-    match result.unwrap_err() {
+fn reason(result: Result<impl fmt::Debug, RpcError>) -> String {
+    match result.unwrap_err().error {
         CallError::Lost { reason, .. } => format!("lost: {reason}"),
         CallError::NotSent { reason, .. } => format!("not sent: {reason}"),
     }
@@ -193,7 +193,7 @@ fn rejects_wrong_node_disk_or_cluster() {
         let fixture = NetworkFixture::new(Links::default()).await;
         let expecting = |node, disk| Peer { addr: "n2".into(), node, disk };
         let refused = reason(fixture.call_to(&expecting(Some(3), Some(22))).await);
-        assert_eq!(refused, "not sent: this is node 2");
+        assert_eq!(refused, "not sent: the address belongs to node 2");
         let refused = reason(fixture.call_to(&expecting(Some(2), Some(99))).await);
         assert!(refused.contains("another disk"), "{refused}");
         fixture.call_to(&expecting(None, None)).await.unwrap();
@@ -201,8 +201,8 @@ fn rejects_wrong_node_disk_or_cluster() {
         world::boot(8);
         let foreign_client = fixture.network.client(8, "n8", "other");
         let request = Message { kind: Kind::Status, request: 0, body: "y".into() };
-        let refused = foreign_client.call(&peer(2), Lane::Client, request, TIMEOUT).await;
-        assert!(reason(refused).contains("this is cluster \"c\""));
+        let refused = foreign_client.call(0, &peer(2), Lane::Client, request, TIMEOUT).await;
+        assert!(reason(refused).contains("the address belongs to cluster \"c\""));
         assert_eq!(fixture.started(), ["x"]);
     });
 }
@@ -214,10 +214,7 @@ fn rejected_handshake_is_a_definite_failure() {
         let link = Link { from: 1, to: 2 };
         fixture.network.refuse([link]);
         let refused = reason(fixture.call(Lane::Control, "a").await);
-        assert_eq!(
-            refused,
-            "not sent: handshake: it has another secret, or a certificate of another authority"
-        );
+        assert_eq!(refused, "not sent: handshake: the peer has a different secret");
         fixture.network.accept(&[link]);
         fixture.call(Lane::Control, "b").await.unwrap();
         assert_eq!(fixture.started(), ["b"]);
@@ -251,7 +248,7 @@ fn not_sent_request_is_never_served() {
             let (results, _restarted) = join(calls, restart).await;
             SimRuntime::sleep(SECOND * 20).await;
             for (body, result) in zip(&bodies, results) {
-                if let Err(CallError::NotSent { .. }) = result {
+                if let Err(RpcError { error: CallError::NotSent { .. }, .. }) = result {
                     refused += 1;
                     assert!(!fixture.started().contains(body), "seed {seed}: {body} was served");
                 }

@@ -15,8 +15,7 @@ use sixbells::{
     runtime::AsyncRuntime,
     storage::Identity,
     transport::{
-        BoxFuture, CallError, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service,
-        Transport,
+        BoxFuture, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service, Transport,
     },
 };
 use tokio::sync::oneshot;
@@ -118,7 +117,8 @@ impl SimTransport {
                 .filter(|local| Arc::ptr_eq(&local.close_signal, &self.close_signal))
                 .map(|local| local.service.clone())
         };
-        let passport = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.passport());
+        let passport =
+            local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.handshake_info());
         Caller::new(self.identity.as_ref().map(|identity| identity.node), passport, to)
     }
 
@@ -157,17 +157,6 @@ impl SimTransport {
 
 impl Transport for SimTransport {
     fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(0, to, lane, request, timeout);
-        Box::pin(async { call.await.map_err(|failure| failure.error) })
-    }
-
-    fn call_explained<'a>(
         &'a self,
         _cluster: u64,
         to: &'a Peer,

@@ -1,6 +1,6 @@
 //! Tests request batching on a single node with an in-memory network and disk.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ use crate::{
     },
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,
-    transport::{Kind, Message, handler::Handler},
+    transport::{Kind, Message, Service},
 };
 
 type BatchResponses = Vec<(u128, Result<DecodedWriteResponse, Error>)>;
@@ -77,8 +77,8 @@ async fn batched_requests_get_individual_results() {
     let replies: BTreeMap<_, _> = replies.into_iter().collect();
     let outcomes = [1, 4, 5].map(|id| replies[&id].clone().unwrap().0);
     assert_eq!(outcomes, [sum(10), sum(10), sum(11)]);
-    assert!(matches!(&replies[&2], Err(Error::Refused(_))), "{replies:?}");
-    assert!(matches!(&replies[&3], Err(Error::NotYet(_))), "{replies:?}");
+    assert_matches!(&replies[&2], Err(Error::Refused(_)), "{replies:?}");
+    assert_matches!(&replies[&3], Err(Error::NotYet(_)), "{replies:?}");
     let token = replies[&5].clone().unwrap().1;
     assert_eq!(replies[&1].clone().unwrap().1, token, "the batch shares one token");
     assert_eq!(eventual.reads.token_blocker(&eventual.store.protocol(), &token), None);
@@ -121,7 +121,7 @@ async fn session_open_is_deferred_until_after_batch() {
     let replies: BTreeMap<_, _> =
         serve_batch(&eventual, vec![open(9), command]).await.into_iter().collect();
     assert_eq!(replies[&2].clone().unwrap().0, sum(5));
-    assert!(matches!(&replies[&1], Ok((Outcome::Opened(_), _))), "{replies:?}");
+    assert_matches!(&replies[&1], Ok((Outcome::Opened(_), _)), "{replies:?}");
     eventual.stop().await;
 }
 
@@ -148,10 +148,7 @@ async fn panicking_query_does_not_stop_node() {
     let eventual = start_with::<Touchy>(Config::default()).await;
     let (bad, good) = (codec::encode(&13_u64), codec::encode(&12_u64));
     for result in [eventual.reads.read_local(&bad), eventual.reads.read_stable(&bad)] {
-        assert!(
-            matches!(&result, Err(Error::Refused(reason)) if reason.contains("on purpose")),
-            "{result:?}"
-        );
+        assert_matches!(&result, Err(Error::Refused(reason)) if reason.text.contains("on purpose"));
     }
     assert_eq!(eventual.reads.read_local(&good).unwrap(), good);
     eventual.stop().await;

@@ -1,5 +1,7 @@
 //! Tests of the EDN parser: round trips, whitespace and syntax errors.
 
+use std::assert_matches;
+
 use super::*;
 
 fn read(text: &str) -> Result<Vec<Value>, EdnError> {
@@ -20,7 +22,7 @@ fn all_forms_round_trip() {
     assert_eq!(forms.len(), 27);
     let written: Vec<String> = forms.iter().map(Value::to_string).collect();
     assert_eq!(read(&written.join("\n")).unwrap(), forms);
-    assert!(matches!(&forms[16], Value::Text(text) if text.ends_with("é 😀")));
+    assert_matches!(&forms[16], Value::Text(text) if text.ends_with("é 😀"));
 }
 
 #[test]

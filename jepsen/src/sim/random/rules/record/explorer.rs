@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// How late a tick may be. A correct periodic job would seem to hang while it catches up on more.
-const LATENESS_MAX: Duration = Duration::from_secs(60);
+const LATENESS_MAX: Duration = Duration::from_mins(1);
 
 /// Encoding this much state takes about as long as the rest of a call.
 const BYTES_PER_CALL: usize = 2_000;

@@ -105,7 +105,7 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
     /// Records a file. With `only`, each sequence calls one of those methods.
     pub(super) fn record(&mut self, only: Option<&BTreeSet<Name>>) -> RuleFile {
         let (mut outcomes, mut sizes) = self.search();
-        let mut shares = self.shares();
+        let mut shares = self.share_count();
         if let Some(methods) = only {
             outcomes.retain_callers(methods);
             sizes.retain_callers(methods);
@@ -137,7 +137,7 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
     }
 
     /// Returns the factor for the budgets that are per method.
-    fn shares(&self) -> usize {
+    fn share_count(&self) -> usize {
         self.methods.len().max(METHODS_MIN)
     }
 
@@ -147,7 +147,7 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
     /// latter lead to outcomes at a limit.
     fn search(&mut self) -> (Finds<S>, Finds<S>) {
         let calls_max = SEARCH_CALLS_MIN.max(SEARCH_CALLS * self.methods.len());
-        let sizes_max = SIZES_MAX * self.shares() / self.methods.len();
+        let sizes_max = SIZES_MAX * self.share_count() / self.methods.len();
         let Self { explorer, relations, rng, .. } = self;
         let mut outcomes = Finds::<S>(BTreeMap::new());
         let mut sizes = Finds::<S>(BTreeMap::new());

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use sixbells::{CodedError, ErrorCode};
+
 use super::{ClusterId, Ledger, Origin};
 use crate::sim::{Host, exemptions::Exemption, world};
 
@@ -58,23 +60,26 @@ impl Ledger {
     }
 
     /// Checks that `host` had grounds to reject a write, if the `reason` is that of a fence.
-    pub(in super::super) fn check_rejection(&mut self, host: Host, reason: &str) {
+    pub(in super::super) fn check_rejection(&mut self, host: Host, reason: &CodedError) {
         let id = self.cluster_at(host);
         let Some(began_at) = self.clusters.get(&id).map(|cluster| cluster.began_at) else { return };
         let mut others = self.clusters.keys().copied().filter(|other| ![0, id].contains(other));
 
-        let is_justified = if reason.contains("a second cluster with the same name") {
-            // This fence survives restarts, so its cause can be as old as the cluster.
-            world::reach("careless: an accidental cluster was fenced");
-            let since = began_at.saturating_sub(EVIDENCE_TTL);
-            others.any(|other| self.has_run_since(other, since))
-        } else if reason.contains("force-recovered") {
-            world::reach("careless: a fork or its original was fenced");
-            let since = world::now().saturating_sub(EVIDENCE_TTL);
-            others
-                .any(|other| self.root(other) == self.root(id) && self.has_run_since(other, since))
-        } else {
-            true
+        let is_justified = match reason.code {
+            ErrorCode::SecondCluster => {
+                // This fence survives restarts, so its cause can be as old as the cluster.
+                world::reach("careless: an accidental cluster was fenced");
+                let since = began_at.saturating_sub(EVIDENCE_TTL);
+                others.any(|other| self.has_run_since(other, since))
+            }
+            ErrorCode::SplitBrain => {
+                world::reach("careless: a fork or its original was fenced");
+                let since = world::now().saturating_sub(EVIDENCE_TTL);
+                others.any(|other| {
+                    self.root(other) == self.root(id) && self.has_run_since(other, since)
+                })
+            }
+            _ => return,
         };
         if !is_justified {
             self.fail(format!(

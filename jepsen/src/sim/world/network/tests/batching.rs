@@ -13,11 +13,11 @@ impl Service for BatchingService {
         Box::pin(async move { Message { kind: Kind::Reply, ..request } })
     }
 
-    fn shares(&self, kind: Kind) -> bool {
+    fn is_batchable(&self, kind: Kind) -> bool {
         kind == Kind::Propose
     }
 
-    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+    fn serve_batch(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         self.0.lock().unwrap().push(requests.len());
         for Request { message, remaining, answer } in requests {
             assert!(remaining < TIMEOUT, "latency is deducted from the timeout");
@@ -39,7 +39,7 @@ fn buffered_client_requests_are_batched() {
         server.listen(Arc::new(BatchingService(batch_sizes.clone()))).await.unwrap();
         let call = async |kind, lane, n: u8| {
             let request = Message { kind, request: n.into(), body: vec![n].into() };
-            caller.call(&peer(2), lane, request, TIMEOUT).await.unwrap().body[0]
+            caller.call(0, &peer(2), lane, request, TIMEOUT).await.unwrap().body[0]
         };
         let call_concurrently = async |kind, lane| {
             let replies = join_all((0..40).map(|n| call(kind, lane, n))).await;

@@ -17,7 +17,7 @@ impl Service for CountsAdmissions {
         Box::pin(ready(Message { kind: Kind::Reply, ..request }))
     }
 
-    fn admit(&self, _caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+    fn admit(&self, _caller: Caller) -> BoxFuture<'static, Result<(), sixbells::CodedError>> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(ready(Ok(())))
     }

@@ -1,14 +1,13 @@
 //! Error codes for failed RPCs, rejected requests and node failures.
 //!
-//! Code branches on an [`ErrorCode`]. [`CodedError`] adds a message, which is for humans and may
-//! change. The cluster diagnosis in [`why`](crate::why) suggests remedies.
+//! Code branches on an [`ErrorCode`]. [`CodedError`](super::CodedError) adds a message, which is
+//! for humans and may change. The cluster diagnosis in [`why`](crate::why) suggests remedies.
 //!
 //! | Carrier | Encoding of the code |
 //! |---|---|
 //! | A rejected handshake | Its number, in the frame header's request field |
 //! | A report or status | Its name, in a field next to the message |
 //! | An [`Error`](crate::Error) | Its name, as a suffix of the message |
-//! | An older build or a custom `Transport` | None; it is inferred from the message |
 //!
 //! # Invariants
 //!
@@ -16,11 +15,6 @@
 //!   it may come from a newer build.
 //! - An undetermined cause is [`ErrorCode::Unknown`]. A missing response alone does not imply a
 //!   cause.
-//! - An older client cannot find a request ID in front of a code that it does not know. `NoLeader`,
-//!   `ShutDown` and `TooLarge` are therefore added to the error of a write only in the
-//!   caller's process.
-
-pub(crate) mod suffix;
 
 use std::fmt;
 
@@ -33,8 +27,8 @@ macro_rules! error_codes {
         /// messages: the names of codes are stable, but messages may change.
         ///
         /// A code identifies why an RPC failed, a request was rejected or a node stopped.
-        /// [`CodedError`] pairs it with a message. To diagnose a whole cluster, see
-        /// [`why`](crate::why).
+        /// [`CodedError`](crate::CodedError) pairs it with a message. To diagnose a whole cluster,
+        /// see [`why`](crate::why).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum ErrorCode {
@@ -113,7 +107,7 @@ error_codes! {
     31 Forbidden "forbidden";
     /// The caller's mode, encoding or addresses do not match the cluster.
     32 Misconfigured "misconfigured";
-    /// The node runs an older sixbells build that does not support the request.
+    /// One side runs a sixbells build that is too old for the request or the connection.
     33 OlderBuild "older-build";
     /// A member runs an older application version.
     34 OlderRelease "older-release";
@@ -159,16 +153,16 @@ error_codes! {
     /// In eventual mode, the member rejects writes until more of its operations are final. For a
     /// request that was not sent, the node has yet to answer too many earlier ones.
     58 BacklogFull "backlog-full";
+    /// The member rejects writes, because both sides of a forced recovery are running.
+    59 SplitBrain "split-brain";
+    /// The member rejects reads and writes, because its cluster was formed by accident beside
+    /// another one of the same name.
+    60 SecondCluster "second-cluster";
 }
 
 impl ErrorCode {
-    /// Attaches a human-readable message to this code.
-    pub fn with_message(self, text: impl Into<String>) -> CodedError {
-        CodedError { fact: self, text: text.into() }
-    }
-
     /// Returns the code's number on the wire, where it occupies the frame header's 128-bit request
-    /// field. 0 is reserved for older builds, which send no code.
+    /// field.
     pub(crate) fn number(self) -> u128 {
         self as u128
     }
@@ -177,7 +171,7 @@ impl ErrorCode {
         NAMES.iter().map(|(code, _)| *code).find(|code| code.number() == number)
     }
 
-    fn from_name(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         NAMES.iter().find(|(_, known)| *known == name).map(|(code, _)| *code)
     }
 
@@ -215,11 +209,18 @@ impl ErrorCode {
         )
     }
 
-    /// Whether retries will keep failing until an operator changes the configuration.
+    /// Whether retries will keep failing until an operator changes the configuration or a build.
     pub(crate) fn is_permanent(self) -> bool {
         // `CertificateInvalid` is excluded: a clock correction or a certificate reload may fix it.
-        use ErrorCode::{CertificateName, OneSidedTls, OtherClusterName, OtherSecret, ShutOut};
-        matches!(self, OtherSecret | OneSidedTls | CertificateName | OtherClusterName | ShutOut)
+        matches!(
+            self,
+            Self::OtherSecret
+                | Self::OneSidedTls
+                | Self::CertificateName
+                | Self::OtherClusterName
+                | Self::ShutOut
+                | Self::OlderBuild
+        )
     }
 }
 
@@ -242,29 +243,6 @@ impl<'de> Deserialize<'de> for ErrorCode {
     }
 }
 
-/// An error code with a human-readable message. Created by [`ErrorCode::with_message`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text}")]
-#[non_exhaustive]
-pub struct CodedError {
-    /// The error code.
-    #[doc(alias = "code")]
-    pub fact: ErrorCode,
-    /// The human-readable message.
-    pub text: String,
-}
-
-impl CodedError {
-    pub(crate) fn code(&self) -> ErrorCode {
-        self.fact
-    }
-
-    /// Prepends text to the message, keeping the code.
-    pub(crate) fn with_prefix(self, prefix: impl fmt::Display) -> Self {
-        self.fact.with_message(format!("{prefix}{}", self.text))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,7 +256,7 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked, 58 backlog-full";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked, 58 backlog-full, 59 split-brain, 60 second-cluster";
         assert_eq!(all.join(", "), released);
     }
 
