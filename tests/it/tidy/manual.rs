@@ -80,7 +80,6 @@ fn manual() -> Vec<(PathBuf, String)> {
         "SECURITY.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
-        "UPGRADING.md",
         "jepsen/README.md",
         "jepsen/checker/README.md",
         "jepsen/programs/README.md",
