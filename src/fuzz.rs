@@ -13,6 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
+// Only the corpus of certificates needs this dependency of the feature `plant`.
+#[cfg(all(feature = "plant", not(feature = "tls")))]
+use base64 as _;
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},

@@ -152,7 +152,6 @@ impl Error {
         match self {
             Error::NotLeader { .. } => ErrorCode::NoLeader,
             Error::TooLarge(_) => ErrorCode::TooLarge,
-            Error::Refused(reason) if reason.code == ErrorCode::Unknown => ErrorCode::Invalid,
             _ => self.reason().map_or(ErrorCode::Unknown, |reason| reason.code),
         }
     }

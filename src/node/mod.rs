@@ -246,7 +246,20 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// Returns `Refused` if the file cannot be written, or `Unavailable` if there is no leader.
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<Backup, Error> {
-        self.running.backup(path.as_ref(), &|_, _| {}).await
+        self.backup_with(path, |_, _| {}).await
+    }
+
+    /// Like [`backup`](Self::backup), but calls `progress` with the bytes written so far and the
+    /// total size.
+    ///
+    /// # Errors
+    /// See [`backup`](Self::backup).
+    pub async fn backup_with(
+        &self,
+        path: impl AsRef<Path>,
+        progress: impl Fn(u64, u64) + Send + Sync,
+    ) -> Result<Backup, Error> {
+        self.running.backup(path.as_ref(), &progress).await
     }
 
     /// Runs a task whenever this node is the leader. Call this on every member. It returns when the

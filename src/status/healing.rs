@@ -27,8 +27,8 @@ pub(crate) struct Assignment {
 /// A member's reasons to delay a claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HealingStatus {
-    /// Zero while this member's disk is recent, so that a leader of any build delays a healing,
-    /// unless its heal interval is zero. Older builds send the time since their healing.
+    /// Zero while this member's disk is recent, so that the leader delays a healing, unless its
+    /// heal interval is zero.
     pub(crate) healed_ago: Option<Duration>,
     /// Whether its state hash differs from another member's, and no majority has settled that.
     pub(crate) state_differs: bool,

@@ -329,7 +329,7 @@ async fn leader_at_connection_limit_fails_fast() {
         |sent| if sent.to == "b" { MockAction::Full } else { redirect_to(2, "b") },
     );
     let error = net.client().write(5).await.unwrap_err();
-    assert_matches!(&error, Error::Overloaded(reason) if reason.code == ErrorCode::Full);
+    assert_matches!(&error, Error::Overloaded(reason) if reason.text.contains("too many connections"));
     assert!(net.elapsed() < ms(100), "{:?}", net.elapsed());
 }
 

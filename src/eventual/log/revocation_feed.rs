@@ -335,7 +335,7 @@ mod tests {
         assert!(
             feed.read_after(3, usize::MAX).unwrap_err().text.contains("revocations after 5 are")
         );
-        assert!(feed.read_after(0, usize::MAX).unwrap_err().text.contains("resume from 5"));
+        assert_eq!(feed.read_after(0, usize::MAX).unwrap_err().note(), Some(&Note::ResumeFrom(5)));
         assert_eq!(
             feed.read_after(5, usize::MAX)
                 .unwrap()
@@ -379,7 +379,10 @@ mod tests {
         let mut new = RevocationFeed::default();
         new.start_run(8_000);
         assert_eq!(new.read_after(0, usize::MAX), Ok(Vec::new()));
-        assert!(new.read_after(numbers[4], usize::MAX).unwrap_err().text.contains("resume from 0"));
+        assert_eq!(
+            new.read_after(numbers[4], usize::MAX).unwrap_err().note(),
+            Some(&Note::ResumeFrom(0))
+        );
         publish(&mut new, 1);
         assert!(
             new.read_after(numbers[4], usize::MAX).is_err()

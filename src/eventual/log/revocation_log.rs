@@ -269,6 +269,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::error::Note;
     use crate::{
         command::applier::Outcome,
         eventual::{
@@ -332,7 +333,7 @@ mod tests {
         }
         recovered.start_run(7);
         assert!(recovered.may_have_evicted(AUTHOR.node, HlcTimestamp(744)));
-        assert!(recovered.read_after(743, 1).unwrap_err().text.contains("resume from 744"));
+        assert_eq!(recovered.read_after(743, 1).unwrap_err().note(), Some(&Note::ResumeFrom(744)));
         assert!(recovered.read_after(0, 1).is_err());
         assert_eq!(recovered.read_after(744, 1).unwrap()[0].sequence, 745);
         assert_eq!(std::iter::from_fn(|| recovered.evict_if_too_large()).count(), 10);
@@ -359,8 +360,8 @@ mod tests {
         recovered.start_run(7);
         for feed in [&state.feed, &recovered] {
             assert_eq!(feed.read_after(22, 1).unwrap()[0].command.len(), 1 << 20);
-            assert!(feed.read_after(21, 1).unwrap_err().text.contains("resume from 22"));
-            assert!(feed.read_after(0, 1).unwrap_err().text.contains("resume from 22"));
+            assert_eq!(feed.read_after(21, 1).unwrap_err().note(), Some(&Note::ResumeFrom(22)));
+            assert_eq!(feed.read_after(0, 1).unwrap_err().note(), Some(&Note::ResumeFrom(22)));
             assert!((1..=30).all(|sequence| feed.get(AUTHOR, sequence).is_some()));
         }
         assert!(!state.outbox.is_unknown(AUTHOR, 1), "nothing was evicted");

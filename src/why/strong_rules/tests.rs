@@ -303,6 +303,7 @@ fn reports_stop_reason() {
     diverge(&mut reports[2]);
     assert_eq!(causes(&reports, &[]), [Cause::StateDiffers]);
     reports[2].status.fault = Some("the state machine panicked: index out of bounds".into());
+    reports[2].fault_fact = Some(ErrorCode::Unknown);
     assert_eq!(causes(&reports, &[]), [Cause::NodeStopped]);
 }
 

@@ -336,10 +336,8 @@ async fn relative_data_dir_survives_a_change_of_directory() {
         node.handle().write(ADD).await.unwrap();
         finishes(node.snapshot()).await.unwrap();
 
-        let mut backup = Box::pin(node.backup("backup"));
-        assert!(futures_util::FutureExt::now_or_never(&mut backup).is_none());
-        env::set_current_dir(env::temp_dir()).unwrap();
-        return drop(finishes(backup).await.unwrap());
+        let leave = |_, _| env::set_current_dir(env::temp_dir()).unwrap();
+        return drop(finishes(node.backup_with("backup", leave)).await.unwrap());
     }
 
     let dir = tempfile::tempdir().unwrap();

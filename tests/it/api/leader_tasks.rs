@@ -146,7 +146,8 @@ async fn task_restarted_in_same_term_gets_higher_fencing_token() {
 #[tokio::test(start_paused = true)]
 async fn first_tasks_start_at_once_with_new_tokens_while_a_member_is_down() {
     let mut cluster = Cluster::start(3, Config::default()).await;
-    cluster.converged_value(0).await;
+    cluster.node(cluster.leader().await).handle().write(Command::Add(1, 1)).await.unwrap();
+    cluster.converged_value(1).await;
     cluster.power_cut();
     cluster.start_node(1).await;
     cluster.start_node(2).await;

@@ -1,6 +1,11 @@
 //! Tests that large commands wait for a slow `apply` in the log, and not in memory.
 
-use std::{io, ops::Range, sync::Arc, time::Duration};
+use std::{
+    io,
+    ops::Range,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use sixbells::{
@@ -24,13 +29,16 @@ async fn large_commands_behind_a_slow_apply_are_not_all_in_memory() {
     let last = cluster.status(1).applied;
 
     set_apply_cost_hook(Some(|node| Duration::from_millis(if node == 3 { 50 } else { 0 })));
-    let log = Arc::new(CountingLog { log: cluster.storage[&3].log.clone(), token: Arc::default() });
+    let log =
+        Arc::new(CountingLog { log: cluster.storage[&3].log.clone(), payloads: Mutex::default() });
     let environment = Environment { log: log.clone(), ..cluster.environment(3) };
     let follower = cluster.builder::<Ledger>(3).start_on(environment).await.unwrap();
     let mut peak = 0;
     eventually("node 3 has applied the commands", || {
-        peak = peak.max(log.records_in_memory());
-        follower.status().applied >= last
+        // The change feed holds on to the commands that have been applied.
+        let applied = follower.status().applied;
+        peak = peak.max(log.records_in_memory_after(applied));
+        applied >= last
     })
     .await;
 
@@ -41,8 +49,8 @@ async fn large_commands_behind_a_slow_apply_are_not_all_in_memory() {
 #[derive(Debug)]
 struct CountingLog {
     log: MemoryLog,
-    /// Each payload that was read holds a clone.
-    token: Arc<()>,
+    /// For each record that was read, a token that lives as long as its payload.
+    payloads: Mutex<Vec<(LogId, Weak<()>)>>,
 }
 
 struct CountedPayload {
@@ -57,13 +65,19 @@ impl AsRef<[u8]> for CountedPayload {
 }
 
 impl CountingLog {
-    fn records_in_memory(&self) -> usize {
-        Arc::strong_count(&self.token) - 1
+    fn records_in_memory_after(&self, applied: Option<LogId>) -> usize {
+        let payloads = self.payloads.lock().unwrap();
+        payloads
+            .iter()
+            .filter(|(id, token)| Some(*id) > applied && token.strong_count() > 0)
+            .count()
     }
 
     fn track(&self, mut records: Vec<Record>) -> Vec<Record> {
-        for Record { payload, .. } in &mut records {
-            let counted = CountedPayload { bytes: payload.clone(), _token: self.token.clone() };
+        for Record { id, payload, .. } in &mut records {
+            let token = Arc::new(());
+            self.payloads.lock().unwrap().push((*id, Arc::downgrade(&token)));
+            let counted = CountedPayload { bytes: payload.clone(), _token: token };
             *payload = Bytes::from_owner(counted);
         }
         records

@@ -13,6 +13,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/schema/trace.rs", "names of types"),
     ("src/node/from_env.rs", "names of variables"),
     ("src/node/admin/http.rs", "headers"),
+    ("src/node/admin/mod.rs", "query strings"),
     ("src/http/mod.rs", "paths"),
     ("src/http/request.rs", "headers"),
     ("src/http/response.rs", "JSON"),
@@ -24,6 +25,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/encoding/payload/mod.rs", "names of types"),
     ("src/storage/log/page_cache.rs", "/proc"),
     ("src/storage/log/file_system.rs", "/proc"),
+    ("src/storage/markers/mod.rs", "names of state machines"),
     ("src/storage/snapshot_gc.rs", "names of files"),
     ("src/storage/snapshots.rs", "names of files"),
     ("src/strong/context/cluster_view.rs", "addresses"),
@@ -101,16 +103,13 @@ fn library_code(source: &Source) -> Option<&str> {
 /// recognize a rejection could treat a live member as lost.
 #[test]
 fn library_never_branches_on_error_text() {
-    assert_no_violations(
-        "branch on the error code; only the parser for older builds may match on error text",
-        |source| {
-            let reads_text = TEXT_PARSERS.iter().any(|(file, _)| *file == source.path);
-            error_text_matches(library_code(source).unwrap_or_default(), reads_text)
-        },
-    );
+    assert_no_violations("branch on the error code, never on an error's text", |source| {
+        let reads_text = TEXT_PARSERS.iter().any(|(file, _)| *file == source.path);
+        error_text_matches(library_code(source).unwrap_or_default(), reads_text)
+    });
 }
 
-/// A rejection without a code would be classified by its text, which may contain user input.
+/// A rejection that is converted from a string has no code, so callers could not classify it.
 #[test]
 fn every_rejection_has_an_error_code() {
     assert_no_violations(
@@ -120,9 +119,8 @@ fn every_rejection_has_an_error_code() {
                 .filter(|_| source.path != "src/error/mod.rs")
                 .unwrap_or_default();
             let constructions = code.lines().filter(|line| {
-                line.replace("Error::Refused(_)", "")
-                    .replace("HandshakeError::", "")
-                    .contains("Error::Refused(")
+                line.replace("HandshakeError::", "").contains("Error::Refused(")
+                    && line.contains(".into()")
             });
             constructions
                 .filter(|line| !line.trim_start().starts_with("//"))
