@@ -64,7 +64,7 @@ async fn access_requires_secret_and_matching_rights() {
     let unauthenticated =
         Client::<Ledger>::connect_tls(cluster.addrs.clone(), long_deadline, Secret::generate());
     let error = unauthenticated.await.unwrap().write(Command::Add(1, 1)).await.unwrap_err();
-    let has_reason = error.to_string().contains("another secret");
+    let has_reason = error.to_string().contains("a different secret");
     assert!(error.is_definite() && has_reason, "{error}");
 
     // Admin operations are not retried either.

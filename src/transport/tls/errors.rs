@@ -30,7 +30,9 @@ pub(super) fn explain_inbound(
     local_problem: Option<&str>,
 ) -> String {
     match rustls_error(error) {
-        Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, trust).text,
+        Some(Error::InvalidCertificate(reason)) => {
+            explain_certificate(reason, trust, "the peer's").text
+        }
         Some(Error::NoCertificatesPresented) => NO_CERTIFICATE.to_owned(),
         Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             format!(
@@ -92,7 +94,7 @@ pub(super) fn validity_problem(error: &Error) -> Option<&'static str> {
 /// Explains a failed outbound handshake.
 pub(super) fn explain_outbound(error: &io::Error, trust: TrustModel) -> CodedError {
     match rustls_error(error) {
-        Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, trust),
+        Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, trust, "the peer's"),
         Some(Error::AlertReceived(_)) => ErrorCode::OtherSecret.with_message(
             "the peer rejected the local secret or certificate. Check the remote \
              node's log for the reason",
@@ -147,7 +149,7 @@ pub(super) const X509_V1_ERROR: &str =
 /// Explains a failed certificate verification outside a handshake.
 pub(super) fn explain_verification(error: &Error, trust: TrustModel) -> String {
     match error {
-        Error::InvalidCertificate(reason) => explain_certificate(reason, trust).text,
+        Error::InvalidCertificate(reason) => explain_certificate(reason, trust, "its").text,
         other => other.to_string(),
     }
 }
@@ -161,11 +163,14 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Explains why a certificate was rejected.
+/// Explains why a certificate was rejected. `whose` names its holder, as in "the peer's".
 ///
 /// `ErrorCode::OtherSecret` stands for any untrusted issuer, even if no shared secret is used.
-fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedError {
-    let invalid = |text: &str| ErrorCode::CertificateInvalid.with_message(text);
+fn explain_certificate(reason: &CertificateError, trust: TrustModel, whose: &str) -> CodedError {
+    let describe = |code: ErrorCode, problem: &str| {
+        code.with_message(format!("{whose} certificate {problem}"))
+    };
+    let invalid = |problem: &str| describe(ErrorCode::CertificateInvalid, problem);
     match reason {
         CertificateError::BadSignature | CertificateError::UnknownIssuer
             if trust == TrustModel::Secret =>
@@ -175,41 +180,43 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
                  of the connection must share one secret, or trust each other's CA",
             )
         }
-        CertificateError::UnknownIssuer => ErrorCode::OtherSecret.with_message(
-            "the peer's certificate was issued by an untrusted CA, or its certificate file lacks the \
+        CertificateError::UnknownIssuer => describe(
+            ErrorCode::OtherSecret,
+            "was issued by an untrusted CA, or its certificate file lacks the \
                          intermediate certificate",
         ),
-        CertificateError::BadSignature => ErrorCode::OtherSecret.with_message(
-            "the peer's certificate was issued by a different CA with the same name, or the CA's RSA key \
+        CertificateError::BadSignature => describe(
+            ErrorCode::OtherSecret,
+            "was issued by a different CA with the same name, or the CA's RSA key \
                          is shorter than 2048 bits",
         ),
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
             invalid(&format!(
-                "the peer's certificate has an unsupported signature algorithm. The CA must use SHA-256 \
+                "has an unsupported signature algorithm. The CA must use SHA-256 \
                  or stronger, and its key must be {SUPPORTED_KEYS}"
             ))
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            invalid("the peer's certificate or an intermediate has expired, or a clock is wrong")
+            invalid("or an intermediate has expired, or a clock is wrong")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            invalid("the peer's certificate is not valid yet, or a clock is wrong")
+            invalid("is not valid yet, or a clock is wrong")
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            let text = format!("the peer's certificate does not match the host name: {reason}");
-            ErrorCode::CertificateName.with_message(text)
+            let text = format!("does not match the host name: {reason}");
+            describe(ErrorCode::CertificateName, &text)
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             invalid(
-                "the peer's certificate has the wrong extended key usage; a node needs both serverAuth \
+                "has the wrong extended key usage; a node needs both serverAuth \
                          and clientAuth",
             )
         }
         other if is_webpki_error(other, &webpki::Error::CaUsedAsEndEntity) => {
-            invalid("the peer's certificate is a CA certificate (CA:TRUE); use a leaf certificate")
+            invalid("is a CA certificate (CA:TRUE); use a leaf certificate")
         }
-        other => invalid(&format!("the peer's certificate is invalid: {other}")),
+        other => invalid(&format!("is invalid: {other}")),
     }
 }
 

@@ -136,10 +136,13 @@ async fn credentials_grant_only_their_rights() {
 async fn secret_and_tls_mismatches_are_explained() {
     let (secret, other) = (Secret::generate(), Secret::generate());
     let (_node, _service, to) = start_server(Some(secret.clone().into())).await;
-    assert_rejected(write(&client(Some(other.clone().into())), &to).await, "it has another secret");
+    assert_rejected(
+        write(&client(Some(other.clone().into())), &to).await,
+        "the peer has a different secret",
+    );
     assert_rejected(
         write(&client(credential(&other, Rights::Write)), &to).await,
-        "it has another secret",
+        "the peer has a different secret",
     );
     assert_rejected(
         write(&client(None), &to).await,
@@ -172,7 +175,7 @@ async fn client_cannot_impersonate_node() {
     let to = Peer { addr, node: None, disk: None };
     assert_rejected(
         write(&client(credential(&secret, Rights::Administer)), &to).await,
-        "another secret",
+        "a different secret",
     );
 }
 
@@ -202,7 +205,7 @@ async fn secret_rotates_without_downtime() {
     }
     for _ in 0..600 {
         if write(&stale, &to).await.is_err() {
-            return assert_rejected(write(&stale, &to).await, "another secret");
+            return assert_rejected(write(&stale, &to).await, "a different secret");
         }
         TokioRuntime::sleep(RELOAD_INTERVAL).await;
     }
@@ -245,7 +248,7 @@ async fn rotation_closes_outbound_connections() {
         if leader.call(0, &to, Lane::Log, request, LONG_TIMEOUT).await.is_err() {
             return assert_rejected(
                 call(&leader, &to, Lane::Log, Kind::Append).await,
-                "another secret",
+                "a different secret",
             );
         }
         TokioRuntime::sleep(RELOAD_INTERVAL).await;
