@@ -2,7 +2,7 @@
 //!
 //! A [`Schedule`] picks faults from a seed, and injects and heals them through a [`Target`], which
 //! controls the processes and sockets. [`partition`] computes the links that a partition cuts, and
-//! [`coverage`] counts the faults that fired. [`proxy`] cuts or delays a link, and [`corruption`]
+//! `coverage` counts the faults that fired. `proxy` cuts or delays a link, and `corruption`
 //! corrupts data directories.
 //!
 //! # Invariants

@@ -1,4 +1,4 @@
-//! The built-in workloads, which run against the [`Workbench`] state machine.
+//! The built-in workloads, which run against the `Workbench` state machine.
 //!
 //! Each [`Workload`] provides a [`Suite`] for simulation and a [`Script`] for real processes. A
 //! script also defines how operations are recorded in the history and how the history is checked.

@@ -24,7 +24,7 @@ pub trait Script: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Whether the run includes a [`Mirror`](crate::client::watcher::Mirror) that checks watches
+    /// Whether the run includes a `Mirror` that checks watches
     /// and change feeds.
     fn is_watched(&self) -> bool {
         false
@@ -84,7 +84,7 @@ pub struct Action {
     pub request: Request,
 }
 
-/// A command or query for the [`Workbench`].
+/// A command or query for the `Workbench`.
 pub type Request = Op<Workbench>;
 
 /// The result of a [`Request`].

@@ -82,7 +82,7 @@ pub struct Plan {
     /// The admin operations and scenarios to run on the healed cluster, in order.
     pub calm: Vec<Fault>,
     /// Whether the run also tests watches and change feeds (with a
-    /// [`Mirror`](crate::client::watcher::Mirror)), leader tasks, and embedded reads that are
+    /// `Mirror`), leader tasks, and embedded reads that are
     /// linearizable or have a staleness bound. Strong mode only.
     #[serde(default)]
     pub watched: bool,

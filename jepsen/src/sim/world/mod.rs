@@ -1,8 +1,8 @@
 //! The core of the simulator: a single-threaded executor with virtual time and seeded randomness.
 //!
 //! [`World::run`] drives a future to completion, and returns its output with the trace hash and
-//! coverage counters. The world knows only hosts, tasks and timers. The [`network`], [`disk`] and
-//! [`log`] are built on top of it, and [`runtime`] exposes it to the library.
+//! coverage counters. The world knows only hosts, tasks and timers. The `network`, [`disk`] and
+//! [`log`] are built on top of it, and `runtime` exposes it to the library.
 //!
 //! The world is thread-local and accessed through free functions, because the methods of the
 //! library's runtime traits take no `self`.
@@ -11,7 +11,7 @@
 //!
 //! - A thread has at most one world. Equal settings and futures produce identical executions.
 //! - Global time advances only when no task is ready, and then jumps to the next timer. Each host
-//!   sees time through its own [`Clock`].
+//!   sees time through its own `Clock`.
 //! - Each subsystem has its own random [`Stream`], so removing a fault does not shift all other
 //!   random choices.
 //! - Killing a host removes all its tasks and timer callbacks in one step.
