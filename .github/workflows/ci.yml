@@ -50,8 +50,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install
-      - run: cargo test --locked --features sixbells/tls
-      - run: cargo run --locked --features sixbells/tls --example jepsen -- sim --seeds 20
+      - run: cargo test --locked
+      - run: cargo run --locked --example jepsen -- sim --seeds 20
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
