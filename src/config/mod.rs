@@ -161,16 +161,17 @@ pub struct Config {
     pub snapshot_bytes: u64,
 
     /// The number of log entries to retain after a snapshot has covered them. Strong mode only.
-    /// Default: 10,000.
+    /// Default: 1,100,000, which is three hours at 100 entries per second.
     ///
-    /// These entries let a follower catch up after a short outage without a snapshot transfer. Four
+    /// These entries let you undo a mistake with [`offline::rewind`](crate::offline::rewind), and
+    /// let a follower catch up after an outage without a snapshot transfer. Four
     /// times as many are retained for a follower that is lagging but responsive. While a follower
     /// is receiving a snapshot, all later entries are retained, provided the disk has space for two
     /// snapshots plus 1 GiB. Retained entries are also read at startup.
     ///
-    /// The larger of this setting and [`snapshot_entries`](Self::snapshot_entries) also limits a
-    /// follower's unapplied entries. Beyond the limit, the leader pauses replication to that
-    /// follower, unless the majority depends on it.
+    /// A follower may have [`snapshot_entries`](Self::snapshot_entries) unapplied entries, or if that
+    /// is more, this many up to 10,000. Beyond that, the leader pauses replication to the follower,
+    /// unless the majority depends on it.
     pub log_keep_entries: u64,
 
     /// The maximum total size of the entries retained for
@@ -260,7 +261,7 @@ impl Default for Config {
             keys_bytes_max: 256 << 20,
             snapshot_entries: 50_000,
             snapshot_bytes: 64 << 20,
-            log_keep_entries: 10_000,
+            log_keep_entries: 1_100_000,
             log_keep_bytes: 256 << 20,
             append_entries_max: 4_096,
             append_bytes_max: 1 << 20,

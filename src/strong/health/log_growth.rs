@@ -77,7 +77,7 @@ mod tests {
         let mut growth = LogGrowth::default();
         let mut now = Sample { uptime: Duration::ZERO, entries: first_entries, bytes: 0 };
         for entries in minutes {
-            growth.record(now, false, &Config::default());
+            growth.record(now, false, &config());
             now.uptime += SAMPLE_INTERVAL;
             now.entries += entries;
             now.bytes += entries * entry_bytes;
@@ -85,9 +85,13 @@ mod tests {
         (growth, now)
     }
 
+    fn config() -> Config {
+        Config { log_keep_entries: 10_000, ..Config::default() }
+    }
+
     fn reach_after(minutes: &[u64], entry_bytes: u64) -> Option<LogReach> {
         let (growth, now) = after(minutes, entry_bytes, 0);
-        growth.reach(now, &Config::default())
+        growth.reach(now, &config())
     }
 
     #[test]

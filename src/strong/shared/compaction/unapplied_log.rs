@@ -18,6 +18,10 @@ const MARKS_PER_LIMIT: u64 = 16;
 /// How long entries may be unapplied regardless of their size, so that a burst is tolerated.
 const GRACE_US: u64 = 1_000_000;
 
+/// How much of `Config::log_keep_entries` counts towards the limit. A log that reaches back for hours
+/// must not let a follower fall behind by hours.
+const KEPT_ENTRIES_MAX: u64 = 10_000;
+
 /// Decides whether this follower has too many unapplied entries.
 #[derive(Debug)]
 pub(crate) struct UnappliedLog {
@@ -51,7 +55,7 @@ pub(crate) struct LogMark {
 impl UnappliedLog {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
-            entries_max: config.snapshot_entries.max(config.log_keep_entries),
+            entries_max: config.snapshot_entries.max(config.log_keep_entries.min(KEPT_ENTRIES_MAX)),
             bytes_max: config.snapshot_bytes.max(config.log_keep_bytes),
             is_full: AtomicBool::new(false),
             received: Mutex::default(),
