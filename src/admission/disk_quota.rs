@@ -5,9 +5,11 @@
 //! node thus never stops the others. In eventual mode, each node counts only itself.
 //!
 //! A node cannot recognize a delete, so beyond the quota it admits small commands at a low rate.
+//! A node whose data directory has been deleted admits none.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -31,7 +33,10 @@ const SMALL_BYTES_PER_SEC: u64 = 2 << 10;
 const SMALL_BURST: Duration = Duration::from_secs(320);
 
 #[derive(Debug, Default)]
-pub(crate) struct DiskQuota(Mutex<State>);
+pub(crate) struct DiskQuota {
+    state: Mutex<State>,
+    is_dir_deleted: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -46,7 +51,7 @@ struct State {
 impl DiskQuota {
     /// Renews the quota of `node`. A voter whose room is unknown has no limit.
     pub(crate) fn record(&self, node: NodeId, room: Option<u64>, voter_sets: &[BTreeSet<NodeId>]) {
-        let state = &mut *self.0.lock();
+        let state = &mut *self.state.lock();
         let limit = room.map_or(u64::MAX, |room| state.admitted_bytes + room / ROOM_PER_BYTE);
         state.limits.insert(node, limit);
         state.limits.retain(|node, _| voter_sets.iter().any(|voters| voters.contains(node)));
@@ -61,14 +66,36 @@ impl DiskQuota {
         state.majority_limit = majority_limits.min();
     }
 
+    pub(crate) fn set_dir_deleted(&self, is_deleted: bool) {
+        self.is_dir_deleted.store(is_deleted, Relaxed);
+    }
+
+    pub(crate) fn is_dir_deleted(&self) -> bool {
+        self.is_dir_deleted.load(Relaxed)
+    }
+
+    /// Fails while this node's data directory is deleted. The log's open files would still accept
+    /// writes, but a restart would lose them.
+    pub(crate) fn check_dir_exists(&self) -> Result<(), Error> {
+        if !self.is_dir_deleted() {
+            return Ok(());
+        }
+        Err(Error::unavailable(
+            "the node's data directory was deleted or moved, so it cannot store a write; see \
+             docs/runbook.md#lost-disk",
+        ))
+    }
+
     /// Admits all or none of the commands with these sizes.
     pub(crate) fn admit(
         &self,
         sizes: &[usize],
         uptime: impl FnOnce() -> Duration,
     ) -> Result<(), Error> {
+        self.check_dir_exists()?;
+
         let bytes: u64 = sizes.iter().map(|size| *size as u64 + OVERHEAD_BYTES).sum();
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.majority_limit.is_none_or(|limit| state.admitted_bytes < limit) {
             state.admitted_bytes += bytes;
             return Ok(());

@@ -31,6 +31,7 @@ impl<R: Runtime> HealthReporter<R> {
             *self.ctx.disk_room.lock() = room;
             self.ctx.disk_quota.record(node, room, &[[node].into()]);
 
+            self.ctx.disk_quota.set_dir_deleted(sample.is_deleted);
             self.health.warnings.set_data_dir_deleted(node, sample.is_deleted);
             self.health.warnings.set_free_inodes(node, sample.free_inodes);
             match sample.free_bytes {

@@ -26,6 +26,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let (sample, tables, has_old_reader) = polled.await.unwrap_or_default();
 
             self.warn_of_old_table_reader(has_old_reader);
+            self.ctx.compaction.disk_quota.set_dir_deleted(sample.is_deleted);
             self.ctx.warnings.set_data_dir_deleted(node, sample.is_deleted);
             self.ctx.warnings.set_free_inodes(node, sample.free_inodes);
             match sample.free_bytes {

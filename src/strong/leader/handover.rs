@@ -8,6 +8,7 @@ use super::LeaderService;
 use crate::{
     error::Error,
     runtime::{Instant, Runtime, spawn, watchdog::run_user_code},
+    strong::context::cluster_view::Leader,
 };
 
 /// The bounds on the wait between two transfers by this node.
@@ -46,6 +47,29 @@ fn next_backoff(previous: Duration, quiet_for: Duration) -> Duration {
 }
 
 impl<R: Runtime> LeaderService<R> {
+    /// A leader whose data directory has been deleted rejects writes, so it makes way for a voter
+    /// that is ready. If there is none, it stays, so that the state can be backed up.
+    pub(super) async fn hand_over_if_dir_is_deleted(&self, backoff: &mut HandoverBackoff<R>) {
+        if !self.ctx.compaction.disk_quota.is_dir_deleted()
+            || !matches!(self.ctx.leader(), Leader::Local)
+            || !backoff.has_elapsed()
+        {
+            return;
+        }
+
+        let membership = self.ctx.membership();
+        for id in membership.voter_ids().filter(|id| *id != self.ctx.identity.node) {
+            let Some(member) = membership.get_node(&id) else { continue };
+            let probe = self.prober.probe_member(id, member);
+            let probe = R::timeout(self.ctx.config.election_timeout.start, probe).await;
+            if matches!(probe, Ok(Ok(info)) if info.is_ready)
+                && self.hand_over(id, "the data directory was deleted", backoff).await
+            {
+                return;
+            }
+        }
+    }
+
     /// Transfers leadership to `to`, and logs `reason`. Returns `false` if that node cannot take
     /// over, so that no transfer was started.
     pub(super) async fn hand_over(

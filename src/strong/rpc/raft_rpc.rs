@@ -8,6 +8,9 @@
 //!   has stalled, the heartbeat does wait, so that the leader stops counting this member.
 //! - An append ends its [`Turn`] once openraft has queued it, so that the following appends can
 //!   share an fsync. Each is still acknowledged only when it is durable.
+//! - A node whose data directory has been deleted accepts neither new commands nor a snapshot. It
+//!   still accepts heartbeats, votes and a new leader's first entries, because a backup needs a
+//!   leader, and the nodes' memory may hold the last copy of the state.
 //! - The node stops if an append shows that it has lost an entry that it had acknowledged.
 
 use std::{pin::pin, sync::Arc};
@@ -15,6 +18,7 @@ use std::{pin::pin, sync::Arc};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use openraft::{
+    EntryPayload,
     async_runtime::watch::WatchReceiver,
     errors::{Fatal, RaftError},
     raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteResponse},
@@ -107,8 +111,10 @@ impl<R: Runtime> RaftRpcHandler<R> {
             }
             // The only remaining Raft RPC is a snapshot chunk.
             _ => {
-                let result =
-                    async { self.snapshots.handle_snapshot_chunk(decode_request(body)?).await };
+                let result = async {
+                    self.ctx.compaction.disk_quota.check_dir_exists()?;
+                    self.snapshots.handle_snapshot_chunk(decode_request(body)?).await
+                };
                 rpc::reply(0, &Box::pin(result).await)
             }
         }
@@ -165,6 +171,12 @@ impl<R: Runtime> RaftRpcHandler<R> {
     ) -> Result<AppendReply<R>, Error> {
         let request: AppendEntriesRequest<TypeConfig<R>> =
             shared_bytes::with_input(body, || decode_request(body))?;
+        if let Err(error) = self.ctx.compaction.disk_quota.check_dir_exists()
+            && has_new_command::<R>(&request)
+        {
+            return Err(error);
+        }
+
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
@@ -232,4 +244,14 @@ impl<R: Runtime> RaftRpcHandler<R> {
         let flushed = wait_durable(move |done| log.append(Vec::new(), done)).await;
         flushed.map_err(|error| Error::stopped(CodedError::from_io(&error)))
     }
+}
+
+/// Whether `request` has a command from its leader's own term. Only such a command can be
+/// acknowledged to its caller.
+fn has_new_command<R: Runtime>(request: &AppendEntriesRequest<TypeConfig<R>>) -> bool {
+    request.entries.iter().any(|entry| {
+        let EntryPayload::Normal(batch) = &entry.payload else { return false };
+        log_id_from_raft::<R>(&entry.log_id).term == request.vote.leader_id.term
+            && batch.proposals().any(|proposal| !proposal.command().is_empty())
+    })
 }

@@ -122,27 +122,75 @@ async fn wiped_first_node_does_not_bootstrap_second_cluster() {
     assert_matches!(cluster.increment(1, 1, 1).await, Err(Error::Unavailable(_)));
 }
 
-/// The node must stay alive, because its memory may hold the last copy of the data.
-#[tokio::test(start_paused = true)]
-async fn deleted_data_directory_fails_readiness_but_not_liveness() {
+async fn start_with_monitored_disks() -> Cluster {
     // A node monitors only a disk that reports its free space, as a real one does.
     let mut cluster = Cluster::new(3, Config::default());
     cluster.use_faulty_disks().report_free(1 << 40);
     cluster.start_all().await;
     cluster.increment(1, 1, 1).await.unwrap();
-    eventually("node 2 is ready", || cluster.node(2).ready().is_ok()).await;
+    eventually("all are ready", || cluster.nodes.values().all(|node| node.ready().is_ok())).await;
+    cluster.node(cluster.leader().await).transfer_leadership(1).await.unwrap();
+    cluster
+}
 
-    let disk = &cluster.storage[&2].disk;
-    for name in disk.names().unwrap() {
-        disk.remove(&name).unwrap();
+/// Deletes the data directories of the nodes `ids`, and waits until they have noticed.
+async fn delete_directories(cluster: &Cluster, ids: &[u64]) {
+    for id in ids {
+        let disk = &cluster.storage[id].disk;
+        for name in disk.names().unwrap() {
+            disk.remove(&name).unwrap();
+        }
     }
+    let has_noticed =
+        |id: &u64| cluster.status(*id).warnings.iter().any(|it| it.contains("deleted"));
+    eventually("the nodes have noticed", || ids.iter().all(has_noticed)).await;
+}
 
-    eventually("node 2 is not ready", || !cluster.node(2).ready().is_ok()).await;
+/// The node must stay alive, because its memory may hold the last copy of the data.
+#[tokio::test(start_paused = true)]
+async fn deleted_data_directory_fails_readiness_but_not_liveness() {
+    let cluster = start_with_monitored_disks().await;
+    delete_directories(&cluster, &[2]).await;
+
+    assert!(!cluster.node(2).ready().is_ok());
     let why = wait_for_finding(async || cluster.node(1).why().await, "backup").await;
     assert_eq!(why.findings[0].cause, Cause::LostDisk);
     assert!(why.findings[0].summary.contains("data directory of node 2"), "{why}");
     assert!(cluster.node(2).alive().is_ok() && cluster.node(1).ready().is_ok());
+    assert_eq!(cluster.increment(1, 1, 1).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_whose_directory_was_deleted_does_not_count_towards_a_write() {
+    let mut cluster = start_with_monitored_disks().await;
+    delete_directories(&cluster, &[2]).await;
+    cluster.crash(3).await;
+
+    assert_matches!(cluster.increment(1, 1, 1).await, Err(_));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_directory_was_deleted_makes_way() {
+    let cluster = start_with_monitored_disks().await;
+    delete_directories(&cluster, &[1]).await;
+
+    eventually("another node leads", || cluster.status(2).leader.is_some_and(|id| id != 1)).await;
     assert_eq!(cluster.increment(2, 1, 1).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_whose_directories_were_deleted_reject_writes_but_serve_backups() {
+    let mut cluster = start_with_monitored_disks().await;
+    delete_directories(&cluster, &[1, 2, 3]).await;
     let dir = tempfile::tempdir().unwrap();
-    cluster.node(2).backup(dir.path().join("backup")).await.unwrap();
+
+    for id in [1, 2] {
+        assert_matches!(cluster.increment(id, 1, 1).await, Err(Error::Unavailable(_)));
+        cluster.node(id).backup(dir.path().join("backup")).await.unwrap();
+    }
+
+    // The others can still elect a leader.
+    cluster.crash(1).await;
+    let leader = cluster.leader().await;
+    cluster.node(leader).backup(dir.path().join("backup")).await.unwrap();
 }
