@@ -363,7 +363,12 @@ impl<R: Runtime> ReadService<R> {
         let ended = R::Instant::now();
         let elapsed = ended - started;
         if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
-            slow_code::report_query(&self.ctx.warnings, query, elapsed);
+            slow_code::report_query(
+                &self.ctx.warnings,
+                &self.ctx.state.app_schema.query,
+                query,
+                elapsed,
+            );
         }
         (result, ended)
     }

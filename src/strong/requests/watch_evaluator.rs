@@ -21,7 +21,6 @@ use openraft::async_runtime::Select2;
 use tokio::sync::Notify;
 
 use crate::{
-    encoding::payload::variant_name,
     error::Error,
     runtime::{Instant, Runtime, yield_now},
     status::watch::WatchEvent,
@@ -234,9 +233,9 @@ impl<R: Runtime> WatchEvaluator<R> {
     }
 
     fn warn_of_late_notification(&self, query: &[u8]) {
-        let subject = match variant_name(query) {
-            "" => String::new(),
-            name => format!(" for `{name}`"),
+        let subject = match self.ctx.state.app_schema.query.variant_of(query) {
+            None => String::new(),
+            Some(name) => format!(" for `{name}`"),
         };
         let text = format!(
             "watch notifications{subject} are delayed, because node {} needs more than {} s to \

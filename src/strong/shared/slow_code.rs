@@ -1,14 +1,15 @@
 //! Reports slow calls to the application's `apply`, `tick` and `query`.
 //!
-//! A slow call increments a metric and raises a warning that names the command or query.
+//! A slow call increments a metric and raises a warning that names the command or query. The
+//! admin port shows warnings, so a name comes only from the schema, and never from the value.
 //! [`watchdog`](crate::runtime::watchdog) keeps the node responsive during such calls.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     command::batch::ProposalBatch,
-    encoding::payload::variant_name,
     runtime::{Runtime, watchdog},
+    schema::Schema,
     telemetry::metric,
     why::warnings::{WarningKind, Warnings},
 };
@@ -31,6 +32,7 @@ pub(crate) struct ApplyTiming {
 /// Reports the slower of an entry's `tick` and `apply`, if it exceeds the threshold.
 pub(crate) fn check_apply<R: Runtime>(
     warnings: &Warnings<R>,
+    commands: &Schema,
     batch: &ProposalBatch,
     timing: ApplyTiming,
 ) {
@@ -41,15 +43,21 @@ pub(crate) fn check_apply<R: Runtime>(
         return report_slow_call(warnings, "tick", "", 1, timing.tick);
     }
     // Internal proposals, such as opening a session, carry no command.
-    let commands = || batch.proposals().filter(|proposal| !proposal.command().is_empty());
-    let names = commands().map(|proposal| variant_name(proposal.command()).to_owned());
-    let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
-    report_slow_call(warnings, "apply", &names.join("` or `"), commands().count(), timing.apply);
+    let proposals = || batch.proposals().filter(|proposal| !proposal.command().is_empty());
+    let names: BTreeSet<&str> =
+        proposals().filter_map(|proposal| commands.variant_of(proposal.command())).collect();
+    let names = Vec::from_iter(names.into_iter().take(NAMES_MAX));
+    report_slow_call(warnings, "apply", &names.join("` or `"), proposals().count(), timing.apply);
 }
 
 /// Reports a slow query.
-pub(crate) fn report_query<R: Runtime>(warnings: &Warnings<R>, query: &[u8], elapsed: Duration) {
-    report_slow_call(warnings, "query", variant_name(query), 1, elapsed);
+pub(crate) fn report_query<R: Runtime>(
+    warnings: &Warnings<R>,
+    queries: &Schema,
+    query: &[u8],
+    elapsed: Duration,
+) {
+    report_slow_call(warnings, "query", queries.variant_of(query).unwrap_or_default(), 1, elapsed);
 }
 
 /// Reports a slow closure of `Node::read_with`, which delays commands as a query does.

@@ -333,6 +333,41 @@ async fn slow_tick_warning_names_tick() {
     assert!(slow().unwrap().starts_with("`tick` took"), "{}", node.status());
 }
 
+/// A state machine whose slow commands and queries are strings, which are encoded like variants.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Tokens;
+
+impl StateMachine for Tokens {
+    type Command = String;
+    type Response = ();
+    type Query = String;
+    type Answer = ();
+
+    fn apply(&mut self, _token: String) {
+        block_thread(300);
+    }
+
+    fn query(&self, _token: String) {
+        block_thread(300);
+    }
+}
+
+/// The admin port shows the warnings to anyone who can reach it.
+#[tokio::test]
+async fn slow_call_warning_shows_no_value() {
+    let dir = TempDir::new().unwrap();
+    let node = real_time::single_node::<Tokens>(dir.path()).start().await.unwrap();
+    let warns_of = |method: &str| node.status().warnings.iter().any(|it| it.starts_with(method));
+
+    with_retries(async || node.handle().write("hunter2".into()).await).await;
+    eventually("the node warns of the command", || warns_of("`apply` took")).await;
+    assert!(!node.status().to_string().contains("hunter2"), "{}", node.status());
+
+    node.handle().read("hunter2".into()).await.unwrap();
+    eventually("the node warns of the query", || warns_of("`query` took")).await;
+    assert!(!node.status().to_string().contains("hunter2"), "{}", node.status());
+}
+
 /// A state machine whose `apply` blocks on each node that has run the query `true`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Gated {

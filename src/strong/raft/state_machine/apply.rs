@@ -199,7 +199,7 @@ impl<R: Runtime> StateMachineStore<R> {
         slice: &mut TimeSlice<R>,
     ) -> io::Result<()> {
         let shared = &self.shared;
-        slow_code::check_apply(&shared.warnings, &batch, timing);
+        slow_code::check_apply(&shared.warnings, &self.state.app_schema.command, &batch, timing);
         shared.compaction.add_replay_time(timing.tick + timing.apply);
         if !duplicates.is_empty() {
             shared.stats.record_retries(count_session_retries(id, &batch, &duplicates));
@@ -306,7 +306,12 @@ impl<R: Runtime> StateMachineStore<R> {
             self.state.running_call.begin(position(id.index, nth));
             timing.apply += simulate_call::<R>(apply_cost, node_id).await;
         }
-        slow_code::check_apply(&self.shared.warnings, batch, timing);
+        slow_code::check_apply(
+            &self.shared.warnings,
+            &self.state.app_schema.command,
+            batch,
+            timing,
+        );
     }
 }
 
