@@ -51,12 +51,14 @@ const ADMIN_NAME: Variable =
 const CLUSTER: Variable = Variable::new("SIXBELLS_CLUSTER", "the cluster's name");
 const SECRET: Variable =
     Variable::new("SIXBELLS_SECRET", "the path of a file that holds the cluster secret");
+const ALLOW_PLAINTEXT: Variable = Variable::new("SIXBELLS_ALLOW_PLAINTEXT", "true or false");
 
 impl<S: StateMachine> Builder<S> {
     /// Returns a builder with the settings in the environment, such as:
     ///
     /// ```sh
     /// SIXBELLS_DATA_DIR=/data
+    /// SIXBELLS_SECRET=/run/secrets/cluster
     /// SIXBELLS_REPLICAS=bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
     /// ```
     ///
@@ -64,8 +66,9 @@ impl<S: StateMachine> Builder<S> {
     /// and either `SIXBELLS_PEERS` or `SIXBELLS_JOIN` instead of the list.
     ///
     /// `SIXBELLS_BOOTSTRAP`, `_CATCH_PANICS`, `_HEAL_INTERVAL`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`,
-    /// `_ADMIN_NAME`, `_CLUSTER` and `_SECRET` set the options of those names. `SIXBELLS_SECRET` is the
-    /// path of a file. An empty variable counts as unset. [`docs/configuration.md`] has the formats.
+    /// `_ADMIN_NAME`, `_CLUSTER`, `_SECRET` and `_ALLOW_PLAINTEXT` set the options of those names.
+    /// `SIXBELLS_SECRET` is the path of a file. An empty variable counts as unset.
+    /// [`docs/configuration.md`] has the formats.
     ///
     /// # Errors
     /// [`StartError::Config`] names the variable that is missing or invalid, and its format.
@@ -112,6 +115,9 @@ impl<S: StateMachine> Builder<S> {
         if let Some(name) = variables.string(CLUSTER)? {
             builder = builder.cluster(name);
             builder.cluster_may_name_shard = true;
+        }
+        if let Some(flag) = variables.string(ALLOW_PLAINTEXT)? {
+            builder = builder.allow_plaintext(ALLOW_PLAINTEXT.parse_flag(&flag)?);
         }
         match variables.path(SECRET) {
             Some(file) => builder.with_secret_file(&file),
@@ -200,6 +206,7 @@ fn intended_variable(name: &str) -> Option<&'static str> {
         CATCH_PANICS,
         HEAL_INTERVAL,
         SECRET,
+        ALLOW_PLAINTEXT,
         CLUSTER,
         LISTEN,
         ADVERTISE,
@@ -374,6 +381,13 @@ mod tests {
     }
 
     #[test]
+    fn only_a_true_value_allows_plaintext() {
+        for (value, expected) in [("true", true), ("false", false), ("", false), (" ", false)] {
+            assert_eq!(setup(&[("ALLOW_PLAINTEXT", value)]).allows_plaintext, expected, "{value}");
+        }
+    }
+
+    #[test]
     fn misspelled_variable_is_recognized() {
         for (name, intended) in [
             ("SIXBELLS_BOOSTRAP", BOOTSTRAP),
@@ -404,7 +418,7 @@ mod tests {
         ]);
 
         assert_eq!(setup.catches_panics, Some(true));
-        assert_eq!((setup.id, setup.may_bootstrap), (2, false));
+        assert_eq!((setup.id, setup.may_bootstrap), (2, Some(false)));
         assert_eq!(setup.advertised_addr().unwrap(), "b:7002");
         assert_eq!(setup.listen.unwrap(), "0.0.0.0:7002");
         assert_eq!(setup.replica.unwrap().heal_interval, Duration::from_hours(2));
@@ -446,6 +460,7 @@ mod tests {
             ("ADMIN", "localhost", "has no port"),
             ("REPLICAS", "a:7001", "Set only one"),
             ("BOOTSTRAP", "never", "true or false"),
+            ("ALLOW_PLAINTEXT", "mesh", "true or false"),
             ("HEAL_INTERVAL", "24", "such as 24h"),
         ] {
             let error = read(&[(name, value)]).unwrap_err().to_string();

@@ -1,8 +1,7 @@
 //! Node configuration, startup and lifecycle.
 //!
-//! [`builder`] collects the settings, `validate` checks them, `recovery` loads the data
-//! directory, and `setup` assembles the components. The result is a [`Node`], or its counterpart in
-//! `eventual`.
+//! [`builder`] collects the settings, `validate` checks them, `safety` refuses unsafe ones, and
+//! `setup` assembles the components. The result is a [`Node`], or its counterpart in `eventual`.
 //!
 //! When `shutdown` returns, the data directory and port have been released, unless the disk stalled
 //! or the 20 s timeout expired. A dropped node serves no requests, and its handles return
@@ -16,10 +15,12 @@ mod from_env;
 pub(crate) mod if_members;
 mod in_memory;
 mod join;
+mod locality;
 pub(crate) mod memory_cluster;
 pub(crate) mod offline;
 mod replica;
 pub(crate) mod running;
+mod safety;
 #[cfg(feature = "http")]
 mod serve;
 mod settings_warning;

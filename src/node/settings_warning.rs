@@ -7,7 +7,7 @@ use super::setup::NodeSetup;
 use crate::{
     config::{address::is_wildcard, mode::Mode, shard_name},
     machine::erased::MachineVtable,
-    storage::is_volatile,
+    storage::VolatileFileSystem,
 };
 
 impl NodeSetup {
@@ -62,7 +62,6 @@ impl NodeSetup {
 
     fn ignored_settings(&self) -> Option<String> {
         let settings = [
-            ("`secret` or `tls`", self.encryption.is_some()),
             ("`admin`", self.admin_addr.is_some()),
             ("`data_dir`", self.data_dir.is_some()),
             ("`route`", !self.routes.is_empty()),
@@ -72,23 +71,23 @@ impl NodeSetup {
         if ignored.is_empty() {
             return None;
         }
-        let risk = if self.encryption.is_some() {
-            " Unless the custom transport uses TLS, anyone who can connect can read and write."
-        } else {
-            ""
-        };
         Some(format!(
-            "the node runs on a custom `Environment`, so it ignores these settings: {}.{risk} \
+            "the node runs on a custom `Environment`, so it ignores these settings: {}. \
              Remove the ignored settings, or start the node with `start` or `start_eventual`",
             ignored.join(", ")
         ))
     }
 
     fn volatile_data_dir(&self) -> Option<String> {
-        let dir = self.data_dir.as_ref().filter(|dir| is_volatile(dir))?;
+        let dir = self.data_dir.as_ref()?;
+        let file_system = VolatileFileSystem::of(dir)?;
+        // A development container has no other file system.
+        if self.is_local && file_system == VolatileFileSystem::ContainerLayer {
+            return None;
+        }
         Some(format!(
-            "the data directory {} is on tmpfs or ramfs, so a reboot erases its data. Stop the \
-             node, and move the directory to a disk",
+            "the data directory {} is on {file_system}. Stop the node, and move the directory to \
+             a persistent volume",
             dir.display()
         ))
     }

@@ -55,10 +55,11 @@ pub type MakeTransport = Box<dyn FnOnce(&Identity) -> Arc<dyn Transport> + Send>
 /// implementations to [`Builder::start_on`](crate::Builder::start_on) or
 /// [`Builder::start_with`](crate::Builder::start_with).
 ///
-/// An environment replaces the builder's `data_dir`, `route`, `secret` and `tls`, and the node
-/// starts no `admin` server. If you set any of these, the node warns in its log and in
-/// [`Status::warnings`](crate::Status::warnings). The transport also decides where to listen, and
-/// `log` decides the log engine.
+/// An environment replaces the builder's `data_dir` and `route`, and the node starts no `admin`
+/// server. If you set any of these, the node warns in its log and in
+/// [`Status::warnings`](crate::Status::warnings). The transport decides where to listen and whether
+/// to use TLS, so `secret` and `tls` are errors. `log` decides the log engine. The node counts as
+/// [local](crate::Builder#on-a-network).
 pub struct Environment {
     /// Storage for the node's identity and snapshots.
     pub disk: Arc<dyn Disk>,
@@ -85,6 +86,8 @@ type LocalStartFuture<T> = LocalBoxFuture<'static, Result<T, StartError>>;
 pub(crate) struct NodeSetup {
     pub(crate) id: u64,
     pub(crate) cluster: String,
+    /// Whether the application has set `cluster`, even if to the default.
+    pub(crate) has_cluster_name: bool,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) peers: BTreeMap<NodeId, String>,
     pub(crate) listen: Option<String>,
@@ -94,7 +97,8 @@ pub(crate) struct NodeSetup {
     pub(crate) seeds: Option<Vec<String>>,
     /// Set for a replica, whose `peers`, `routes` and `preferred_leader` refer to positions.
     pub(crate) replica: Option<ReplicaSettings>,
-    pub(crate) may_bootstrap: bool,
+    /// `None` if the application has not chosen.
+    pub(crate) may_bootstrap: Option<bool>,
     /// `None` if the application has not chosen.
     pub(crate) catches_panics: Option<bool>,
     /// Addresses to connect to instead of the peers' advertised ones.
@@ -109,6 +113,7 @@ pub(crate) struct NodeSetup {
     pub(crate) skip_command: Option<String>,
     pub(crate) replay: ReplayOptions,
     pub(crate) encryption: Option<Arc<dyn Encryption>>,
+    pub(crate) allows_plaintext: bool,
     /// The listen address of the admin HTTP server.
     pub(crate) admin_addr: Option<String>,
     /// Host names that the admin server allows in addition to those of the peers.
@@ -118,6 +123,8 @@ pub(crate) struct NodeSetup {
     pub(crate) repaired_corruption: Option<Corruption>,
     /// Whether the application provides the storage and the transport.
     pub(crate) has_custom_environment: bool,
+    /// Whether the node is [local](super::locality). Only opening the real network clears this.
+    pub(crate) is_local: bool,
 }
 
 impl NodeSetup {
@@ -156,7 +163,7 @@ impl NodeSetup {
 
             let shard = self.shard_span(&machine);
             let started = NodeRuntime::launch(self.config.threads, shard, async move || {
-                let start = async |setup: Self| {
+                let start = async |mut setup: Self| {
                     let engine = setup.strong_engine();
                     let environment = setup.open_environment(engine, engine.to_string()).await?;
                     let has_log = environment.log.state().last.is_some();
@@ -293,7 +300,7 @@ impl NodeSetup {
             peers: self.peers,
             seeds,
             replica: self.replica,
-            may_bootstrap: self.may_bootstrap,
+            may_bootstrap: self.may_bootstrap.unwrap_or(self.is_local),
             catches_panics: self.catches_panics.unwrap_or(false),
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
@@ -476,40 +483,39 @@ impl NodeSetup {
         Identity { cluster: self.cluster.clone(), node: self.id, disk, engine }
     }
 
-    /// Opens the real disk, log and transport. `name` is the log engine's name in the identity
-    /// file.
+    /// Opens the real disk, log and transport, unless that is unsafe. `name` is the log engine's
+    /// name in the identity file.
     async fn open_environment(
-        &self,
+        &mut self,
         engine: LogEngine,
         name: String,
     ) -> Result<Environment, StartError> {
         let dir = self.data_dir.clone().ok_or_else(|| config_error("no data_dir is set"))?;
+        self.is_local = self.resolve_locality(&self.listen_addr()?).await?;
+        if !self.is_local {
+            self.check_network_requirements(&dir)?;
+        }
+
         let transport = self.tcp_factory()?;
         let expected = self.new_identity::<TokioRuntime>(name);
         let (disk, log) = open_disk(engine, dir, expected).await?;
         Ok(Environment { disk, log, transport })
     }
 
-    /// Returns a factory for the TCP transport.
-    fn tcp_factory(&self) -> Result<MakeTransport, StartError> {
-        let listen = self.listen.clone().or_else(|| self.peers.get(&self.id).cloned());
-        let listen = listen.ok_or_else(|| {
-            let id = self.id;
+    fn listen_addr(&self) -> Result<String, StartError> {
+        let id = self.id;
+        self.listen.as_ref().or(self.peers.get(&id)).cloned().ok_or_else(|| {
             config_error(&format!(
                 "node {id} is not among the peers, and listen is not set. Add the node to \
                  `peers`, or set `listen`"
             ))
-        })?;
+        })
+    }
 
+    /// Returns a factory for the TCP transport.
+    fn tcp_factory(&self) -> Result<MakeTransport, StartError> {
+        let listen = self.listen_addr()?;
         let encryption = self.open_encryption()?;
-        if encryption.is_none() && !address::is_loopback(&listen) {
-            tracing::warn!(
-                "node {} is listening on {listen} without TLS: anyone who can connect can read \
-                 and modify all data. Configure a secret (see docs/security.md)",
-                self.id
-            );
-        }
-
         let config = self.config.clone();
         let routes = if self.replica.is_some() { BTreeMap::new() } else { self.routes.clone() };
         let address_routes = self.address_routes();

@@ -22,7 +22,7 @@ pub struct TlsStatus {
     /// How long `trusts` and `refuses` have been unchanged in this process, in milliseconds.
     pub(crate) unchanged_ms: u64,
     pub(crate) accepts_plaintext: bool,
-    /// Whether a certificate without a grant may read and write.
+    /// Whether a certificate without a grant may write.
     pub(crate) admits_ungranted: bool,
 }
 

@@ -40,7 +40,7 @@ pub use crate::types::ids::LogId;
 pub use self::backup::Backup;
 pub(crate) use self::checksum_writer::ChecksumWriter;
 pub(crate) use self::cluster_meta::{ClusterMeta, Peers, PreviousCluster, format_peers};
-pub(crate) use self::disk::is_volatile;
+pub(crate) use self::disk::VolatileFileSystem;
 pub use self::disk::{Disk, DiskFile, DiskReader, MemoryDisk, OsDisk};
 pub use self::identity::Identity;
 pub use self::log::file_system::{FileSystem, OpenMode, OsFiles, RandomAccessFile};

@@ -38,6 +38,12 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     fn open_endpoint(&self, member_name: Option<String>)
     -> Result<Arc<dyn Encryption>, StartError>;
 
+    /// Returns these settings for a node that also allows plaintext.
+    fn with_plaintext(&self) -> Arc<dyn Encryption>;
+
+    /// Whether peers are identified by certificates from a CA, and not by a shared secret.
+    fn uses_certificates(&self) -> bool;
+
     /// Records that this node is a replica, so that certificates name positions and not IDs.
     fn mark_as_replica(&self);
 

@@ -10,11 +10,7 @@ use super::{
     view::{finding, format_nodes},
 };
 use crate::{
-    config::{
-        DEFAULT_CLUSTER_NAME,
-        address::{host, is_loopback},
-        shard_name,
-    },
+    config::address::{host, is_loopback},
     status::{cause::Cause, report::Report, strong::Member, tls::TlsStatus},
     types::ids::NodeId,
 };
@@ -39,19 +35,20 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
         (
             tls(|tls| tls.accepts_plaintext),
             "Anyone who can connect can read and write all data, because TLS is off or optional on",
-            "Enable TLS on every node and client, without `also_plain`; see docs/security.md.",
+            "Enable TLS on every node and client, without `allow_plaintext` \
+             (SIXBELLS_ALLOW_PLAINTEXT); see docs/security.md.",
         ),
         (
             tls(|tls| tls.admits_ungranted),
             "Every certificate from a trusted CA may write, because `only_granted` is off on",
-            "Grant rights to each client, call `Tls::only_granted`, and restart the nodes one at a \
-             time.",
+            "Grant rights to each client, call `Tls::only_granted` instead of `grant_others`, and \
+             restart the nodes one at a time.",
         ),
         (
             reports(&|report| report.may_bootstrap == Some(true)),
             "If the disks were lost, an empty cluster would form, because a bootstrap is allowed on",
-            "Once the cluster has formed, set SIXBELLS_BOOTSTRAP=false, and restart the nodes one at \
-             a time.",
+            "Remove `bootstrap(true)` (SIXBELLS_BOOTSTRAP), and restart the nodes one at a time. A \
+             node on loopback, or with an older sixbells build, needs SIXBELLS_BOOTSTRAP=false.",
         ),
         (
             reports(&|report| report.catches_panics == Some(false) && is_voter(report)),
@@ -67,7 +64,6 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
     for (nodes, problem, next) in settings.into_iter().filter(|(nodes, ..)| !nodes.is_empty()) {
         findings.push(unmet(format!("{problem} {}.", format_nodes(&nodes)), Vec::new(), next));
     }
-    findings.extend(default_name(why.cluster_name()));
     findings.extend(unknown_log_rate(&why.reports));
     findings.extend(short_log(&why.reports));
     findings.extend(unknown_items(why));
@@ -112,19 +108,6 @@ fn shared_hosts(voters: &BTreeMap<NodeId, Member>) -> Option<Finding> {
         by_host.iter().map(|(host, nodes)| format!("{} at {host}", format_nodes(nodes))).collect(),
         "Run each voter on a host of its own, in a separate availability zone.",
     ))
-}
-
-fn default_name(cluster: &str) -> Option<Finding> {
-    let suffix = shard_name::parse(cluster).map(|(index, count)| shard_name::suffix(index, count));
-    let name = cluster.strip_suffix(&suffix.unwrap_or_default())?;
-    (name == DEFAULT_CLUSTER_NAME).then(|| {
-        unmet(
-            format!("The cluster has the default name {name:?}, as any other cluster may."),
-            Vec::new(),
-            "A cluster cannot be renamed. Take a backup, and restore it into a new cluster with a \
-             unique name (SIXBELLS_CLUSTER); see docs/recovery.md.",
-        )
-    })
 }
 
 fn short_log(reports: &[Report]) -> Option<Finding> {
@@ -254,8 +237,6 @@ mod tests {
         });
         assert_unmet("is allowed on node 2.", |it| it.may_bootstrap = Some(it.status.id == 2));
         assert_unmet("`catch_panics` is off", |report| report.catches_panics = Some(false));
-        assert_unmet("default name", |report| report.status.cluster = "sixbells".into());
-        assert_unmet("default name", |report| report.status.cluster = "sixbells-1-of-4".into());
         assert_unmet("119 min, limited by `log_keep_bytes`", |report| {
             report.log_reach = Some(LogReach {
                 seconds: 7_199,
@@ -287,17 +268,17 @@ mod tests {
     }
 
     #[test]
-    fn eventual_mode_has_only_the_items_about_tls_and_the_name() {
-        let findings = |cluster: &str, tls: Option<TlsStatus>| {
+    fn eventual_mode_has_only_the_items_about_tls() {
+        let findings = |tls: Option<TlsStatus>| {
             let status = json!({
-                "cluster": cluster, "id": 1, "have": [], "stable": 5, "tentative": 0, "revised": 0,
+                "cluster": "sixbells", "id": 1, "have": [], "stable": 5, "tentative": 0, "revised": 0,
                 "rollbacks": 0, "applies": 5, "heard": {}, "clock_ahead_ms": 0, "tls": tls,
             });
             let replicas = vec![serde_json::from_value(status).unwrap()];
             check(&Why { replicas, ..Why::default() }).len()
         };
-        assert_eq!(findings("shop", Some(with_certificates())), 0);
-        assert_eq!(findings("sixbells", Some(TlsStatus::off())), 2);
-        assert_eq!(findings("shop", None), 1);
+        assert_eq!(findings(Some(with_certificates())), 0);
+        assert_eq!(findings(Some(TlsStatus::off())), 1);
+        assert_eq!(findings(None), 1);
     }
 }

@@ -61,8 +61,9 @@ async fn refuse_overrides_grant_and_both_match_any_spelling() {
         .refuse("Dot-In-Rule.example.")
         .refuse("dot-in-certificate.example")
         .grant("*.report.example", Rights::Read)
-        .grant("Report.example.", Rights::Read);
-    let builder = Node::<Ledger>::builder(1).peers([(1, &addrs[0])]).tls(tls);
+        .grant("Report.example.", Rights::Read)
+        .grant_others(Rights::Write);
+    let builder = Node::<Ledger>::builder(1).cluster("sixbells").peers([(1, &addrs[0])]).tls(tls);
     let node = builder.data_dir(dir.path().join("data")).start().await.unwrap();
     with_retries(async || node.handle().read(1).await).await;
 
@@ -76,13 +77,32 @@ async fn refuse_overrides_grant_and_both_match_any_spelling() {
 }
 
 #[tokio::test]
+async fn client_whose_grant_has_a_typo_gets_only_the_rights_of_others() {
+    let dir = TempDir::new().unwrap();
+    let dashboard = certificate(dir.path(), "dashboard.example");
+    let tls = certificate(dir.path(), "node-1.sixbells")
+        .grant("dashbaord.example", Rights::Write)
+        .grant_others(Rights::Read);
+    let mut cluster = TcpCluster::<Ledger>::new(1);
+    cluster.start_all(&|builder| builder.cluster("sixbells").tls(tls.clone())).await;
+
+    let client =
+        Client::<Ledger>::connect_tls(&cluster.addrs, real_time::client_config(), dashboard);
+    let client = client.await.unwrap();
+    assert_eq!(with_retries(async || client.read(1).await).await, 0);
+    let error = client.write(Command::Add(1, 1)).await.unwrap_err();
+    assert_eq!(error.refusal(), Some(Refusal::Forbidden), "{error}");
+}
+
+#[tokio::test]
 async fn joining_requires_admin_rights() {
     let dir = TempDir::new().unwrap();
     let addrs = free_ports(2);
     let [founder, denied, granted] =
         [1, 2, 3].map(|id| certificate(dir.path(), &format!("node-{id}.sixbells")));
     let builder = |id: u64, tls: Tls| {
-        Node::<Ledger>::builder(id).data_dir(dir.path().join(id.to_string())).tls(tls)
+        let builder = Node::<Ledger>::builder(id).data_dir(dir.path().join(id.to_string()));
+        builder.cluster("sixbells").tls(tls.grant_others(Rights::Write))
     };
     let founder = builder(1, founder.grant("node-3.sixbells", Rights::Administer));
     let founder = founder.peers([(1, &addrs[0])]).start().await.unwrap();
@@ -103,7 +123,7 @@ async fn heal_third_replica(credentials: [Tls; 4]) -> Result<(), StartError> {
     let addrs = free_ports(3);
     let start = |index: usize, volume: &str| {
         let builder = Node::<Ledger>::replica(&addrs).advertise(&addrs[index]);
-        let builder = builder.config(real_time::stable_leader_config());
+        let builder = builder.cluster("sixbells").config(real_time::stable_leader_config());
         builder.data_dir(dir.path().join(volume)).tls(credentials[index].clone()).start()
     };
     let nodes = try_join_all([start(0, "a"), start(1, "b"), start(2, "c")]).await.unwrap();
@@ -134,7 +154,8 @@ async fn replica_heals_with_the_certificate_of_its_position() {
     let dir = TempDir::new().unwrap();
     let credentials = ["node-1.sixbells", "node-2.sixbells", "node-3.sixbells", "shop.example"]
         .map(|name| certificate(dir.path(), name));
-    heal_third_replica(credentials.clone()).await.unwrap();
+    let open = credentials.clone().map(|tls| tls.grant_others(Rights::Write));
+    heal_third_replica(open).await.unwrap();
 
     let strict = credentials.map(|tls| tls.grant("shop.example", Rights::Write).only_granted());
     heal_third_replica(strict).await.unwrap();
@@ -142,7 +163,7 @@ async fn replica_heals_with_the_certificate_of_its_position() {
 
 #[tokio::test]
 async fn new_position_needs_a_grant_or_an_operator() {
-    for restrict in [|tls| tls, Tls::only_granted] {
+    for restrict in [|tls: Tls| tls.grant_others(Rights::Write), Tls::only_granted] {
         let dir = TempDir::new().unwrap();
         let addrs = free_ports(3);
         let operator = certificate(dir.path(), "ops.example");
@@ -153,7 +174,7 @@ async fn new_position_needs_a_grant_or_an_operator() {
         });
         let start = async |index: usize| {
             let builder = Node::<Ledger>::replica(&addrs[..=index]).advertise(&addrs[index]);
-            let builder = builder.config(real_time::stable_leader_config());
+            let builder = builder.cluster("sixbells").config(real_time::stable_leader_config());
             let builder = builder.data_dir(dir.path().join(index.to_string()));
             builder.tls(credentials[index].clone()).start().await.unwrap()
         };
@@ -265,7 +286,8 @@ async fn each_node_reports_the_expiry_of_its_own_certificate() {
         fs::write(&file, certificate + &pem("PRIVATE KEY", &key.serialize_der())).unwrap();
 
         let builder = real_time::single_node::<Ledger>(dir.path().join(year.to_string()));
-        nodes.push(builder.tls(Tls::files(&file, &file, &file)).start().await.unwrap());
+        let tls = Tls::files(&file, &file, &file).only_granted();
+        nodes.push(builder.cluster("sixbells").tls(tls).start().await.unwrap());
     }
 
     for (node, expiry) in nodes.iter().zip([4_102_444_800_u64, 7_258_118_400]) {

@@ -7,6 +7,7 @@ mod access;
 mod fuzz_corpus;
 mod rotation;
 mod secret;
+mod startup;
 mod waiting;
 
 #[expect(dead_code, reason = "shared with tests/it")]

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use sixbells::{
-    Client, ClientConfig, Node, Secret, Tls, Why,
+    Client, ClientConfig, Node, Rights, Secret, Tls, Why,
     why::{Cause, TlsStatus},
 };
 use tempfile::TempDir;
@@ -60,8 +60,9 @@ async fn eventual_members_report_their_cas_and_deny_lists() {
     let dir = TempDir::new().unwrap();
     let [one, two] =
         ["node-1.sixbells", "node-2.sixbells"].map(|name| certificate(dir.path(), name));
-    let one = cluster.builder(1).tls(one.refuse("Shop.example")).start_eventual().await.unwrap();
-    let _two = cluster.builder(2).tls(two.only_granted()).start_eventual().await.unwrap();
+    let start = |id, tls: Tls| cluster.builder(id).cluster("sixbells").tls(tls).start_eventual();
+    let one = start(1, one.refuse("Shop.example").grant_others(Rights::Write)).await.unwrap();
+    let _two = start(2, two.only_granted()).await.unwrap();
 
     let why = wait_for_why(async || one.why().await, |why| trusted_counts(why) == [2, 2]).await;
     let [one, two] = settings(&why)[..] else { unreachable!() };
@@ -76,7 +77,7 @@ async fn eventual_members_report_their_cas_and_deny_lists() {
 #[tokio::test]
 async fn ca_that_is_renewed_with_its_key_keeps_its_fingerprint() {
     let dir = TempDir::new().unwrap();
-    let tls = certificate(dir.path(), "node-1.sixbells");
+    let tls = certificate(dir.path(), "node-1.sixbells").only_granted();
     let key = rcgen::KeyPair::generate().unwrap();
     let mut authorities = fs::read_to_string(dir.path().join("ca")).unwrap();
     for year in [2100, 2200] {
@@ -87,7 +88,7 @@ async fn ca_that_is_renewed_with_its_key_keeps_its_fingerprint() {
     fs::write(dir.path().join("ca"), authorities).unwrap();
 
     let mut cluster = TcpCluster::<Ledger>::new(1);
-    cluster.start_all(&|builder| builder.tls(tls.clone())).await;
+    cluster.start_all(&|builder| builder.cluster("sixbells").tls(tls.clone())).await;
     assert_eq!(trusted_counts(&cluster.node(1).why().await), [2]);
 }
 
@@ -95,10 +96,11 @@ async fn ca_that_is_renewed_with_its_key_keeps_its_fingerprint() {
 async fn refusing_the_id_of_a_healed_replica_names_its_certificate() {
     let warnings = async |refused: &[&str]| {
         let dir = TempDir::new().unwrap();
-        let tls = certificate(dir.path(), "node-1.sixbells");
+        let tls = certificate(dir.path(), "node-1.sixbells").only_granted();
         let tls = refused.iter().fold(tls, |tls, name| tls.refuse(*name));
         let addrs = free_ports(1);
-        let builder = Node::<Ledger>::replica(&addrs).advertise(&addrs[0]).tls(tls);
+        let builder =
+            Node::<Ledger>::replica(&addrs).cluster("sixbells").advertise(&addrs[0]).tls(tls);
         let node = builder.data_dir(dir.path().join("data")).start().await.unwrap();
         let warnings = node.status().warnings.join("\n");
         node.shutdown().await;
@@ -114,10 +116,10 @@ async fn refusing_the_id_of_a_healed_replica_names_its_certificate() {
 #[tokio::test]
 async fn node_rejects_a_bad_renewal_although_a_client_has_a_clone_of_its_settings() {
     let dir = TempDir::new().unwrap();
-    let tls = certificate(dir.path(), "node-1.sixbells");
+    let tls = certificate(dir.path(), "node-1.sixbells").grant_others(Rights::Write);
     let outsider = certificate(dir.path(), "shop.example");
     let mut cluster = TcpCluster::<Ledger>::new(1);
-    cluster.start_all(&|builder| builder.tls(tls.clone())).await;
+    cluster.start_all(&|builder| builder.cluster("sixbells").tls(tls.clone())).await;
     let connect = async |tls: Tls| {
         Client::<Ledger>::connect_tls(&cluster.addrs, ClientConfig::default(), tls).await.unwrap()
     };

@@ -9,7 +9,10 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{Command, Ledger, TcpCluster, eventually, wait_for_finding, with_retries};
+use crate::{
+    startup::on_all_interfaces,
+    support::{Command, Ledger, TcpCluster, eventually, real_time, wait_for_finding, with_retries},
+};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -98,22 +101,25 @@ async fn why_does_not_blame_the_network_for_a_rejected_secret() {
 async fn running_cluster_migrates_to_tls() {
     let secret = Secret::generate();
     let mut cluster = start_cluster(&|builder| builder).await;
-    let tls_or_plain = || Tls::from(secret.clone()).also_plain();
-    let client = connect(&cluster, tls_or_plain()).await;
+    let plain = cluster.client().await;
+    let writer = credential(&secret, Rights::Write);
+    let writer = Client::connect_tls(&cluster.addrs, real_time::client_config(), writer);
+    let writer = writer.await.unwrap();
+    let mut sum = with_retries(async || plain.read(1).await).await;
 
-    let mut sum = 0;
-    for step in [tls_or_plain(), secret.clone().into()] {
+    for (allows_plaintext, client) in [(true, &plain), (false, &writer)] {
         for id in 1..=3 {
-            cluster.start_with(id, cluster.builder(id).tls(step.clone())).await;
+            let builder = on_all_interfaces(&cluster, id).secret(secret.clone());
+            cluster.start_with(id, builder.allow_plaintext(allows_plaintext)).await;
+            eventually("the node is ready", || cluster.node(id).ready().is_ok()).await;
             sum += 1;
-            let key = format!("{sum}");
-            let value =
-                with_retries(async || client.write_once(&key, Command::Add(1, 1)).await).await;
-            assert_eq!(value, sum);
+            assert_eq!(client.write(Command::Add(1, 1)).await, Ok(sum));
         }
     }
-    let writer = connect(&cluster, credential(&secret, Rights::Write)).await;
-    assert_eq!(with_retries(async || writer.read(1).await).await, sum);
+
+    let late = Client::<Ledger>::connect(&cluster.addrs, ClientConfig::default()).await.unwrap();
+    let error = late.read_local(1).await.unwrap_err();
+    assert!(error.to_string().contains("the other side uses TLS"), "{error}");
 }
 
 #[tokio::test]
@@ -213,9 +219,9 @@ async fn tls_mismatch_is_reported_on_both_sides() {
         eventually("the node is ready", || node.ready().is_ok()).await;
     }
 
-    // The plaintext fallback of `also_plain` must not make a wrong secret look like missing TLS.
-    let lenient = Tls::from(Secret::generate()).also_plain();
-    cluster.start_with(3, cluster.builder(3).tls(lenient)).await;
+    // The plaintext fallback must not make a wrong secret look like missing TLS.
+    let lenient = cluster.builder(3).secret(Secret::generate()).allow_plaintext(true);
+    cluster.start_with(3, lenient).await;
     let why = cluster.node(3).why().await.to_string();
     assert!(!why.contains("only one side uses TLS"), "{why}");
 

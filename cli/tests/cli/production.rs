@@ -10,7 +10,7 @@ async fn only_the_flag_reports_the_checklist() {
 
     let items = ["bootstrap is allowed", "`catch_panics` is off"];
     let unmet = assert_exit(sixbells(&["why", "--production", "--at", &addr]), 1);
-    for item in ["voters", "separate hosts", "TLS is off", "default name"].iter().chain(&items) {
+    for item in ["voters", "separate hosts", "TLS is off"].iter().chain(&items) {
         assert!(unmet.contains(item), "{item}: {unmet}");
     }
 

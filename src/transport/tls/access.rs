@@ -1,6 +1,7 @@
 //! Access control by certificate name.
 //!
-//! [`AccessList`] holds the rules from `Tls::grant`, `Tls::refuse` and `Tls::only_granted`.
+//! [`AccessList`] holds the rules from `Tls::grant`, `Tls::refuse`, `Tls::only_granted` and
+//! `Tls::grant_others`.
 //!
 //! Invariants
 //! - The deny list (`Tls::refuse`) overrides a grant, whichever was configured first.
@@ -17,32 +18,46 @@ use crate::{
 };
 
 /// Maps the DNS names in a certificate to access rights.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AccessList {
     granted: BTreeMap<String, Rights>,
-    /// The names that were granted different rights by several calls.
-    conflicts: BTreeSet<String>,
     denied: BTreeSet<String>,
-    /// The rights of a client without a grant. `None` rejects such clients.
-    pub(super) default_rights: Option<Rights>,
+    /// `None` if the application has not chosen, which admits nobody.
+    others: Option<Others>,
+    /// The clients that were given different rights by several calls, if any.
+    conflict: Option<String>,
 }
 
-impl Default for AccessList {
-    fn default() -> Self {
-        Self {
-            granted: BTreeMap::new(),
-            conflicts: BTreeSet::new(),
-            denied: BTreeSet::new(),
-            default_rights: Some(Rights::Write),
-        }
-    }
+/// What happens to clients without a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Others {
+    Rejected,
+    Granted(Rights),
 }
 
 impl AccessList {
     pub(super) fn grant(&mut self, name: &str, rights: Rights) {
         let name = normalize(name);
         if self.granted.insert(name.clone(), rights).is_some_and(|previous| previous != rights) {
-            self.conflicts.insert(name);
+            self.conflict = Some(name);
+        }
+    }
+
+    pub(super) fn set_others(&mut self, others: Others) {
+        if self.others.replace(others).is_some_and(|previous| previous != others) {
+            self.conflict = Some("clients without a grant".into());
+        }
+    }
+
+    pub(super) fn others(&self) -> Option<Others> {
+        self.others
+    }
+
+    /// Returns the rights of a client without a grant, or `None` if it must be rejected.
+    pub(super) fn other_rights(&self) -> Option<Rights> {
+        match self.others? {
+            Others::Rejected => None,
+            Others::Granted(rights) => Some(rights),
         }
     }
 
@@ -53,7 +68,7 @@ impl AccessList {
     /// Returns the rights of a client, or `None` if it must be rejected. This ignores the deny
     /// list, so call `find_denied` first.
     pub(super) fn rights(&self, name: Option<&str>) -> Option<Rights> {
-        name.and_then(|name| self.granted.get(&normalize(name))).copied().or(self.default_rights)
+        name.and_then(|name| self.granted.get(&normalize(name))).copied().or(self.other_rights())
     }
 
     /// Returns the first of `names` that is on the deny list.
@@ -88,9 +103,8 @@ impl AccessList {
         self.granted.keys().filter(|name| self.denied.contains(*name))
     }
 
-    /// Returns the names that have conflicting grants, each with the rights of its last grant.
-    pub(super) fn conflicting_grants(&self) -> impl Iterator<Item = (&String, &Rights)> {
-        self.granted.iter().filter(|(name, _)| self.conflicts.contains(*name))
+    pub(super) fn conflict(&self) -> Option<&str> {
+        self.conflict.as_deref()
     }
 
     /// Returns a configured name that cannot appear in a certificate.
@@ -118,15 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicting_grants_are_reported_and_the_last_one_wins() {
+    fn only_different_rights_for_one_name_conflict() {
         let mut access = AccessList::default();
         access.grant("shop.example", Rights::Read);
         access.grant("shop.example", Rights::Read);
-        assert_eq!(access.conflicting_grants().count(), 0);
+        assert_eq!(access.conflict(), None);
 
         access.grant("Shop.Example.", Rights::Administer);
-        let conflicts: Vec<_> = access.conflicting_grants().collect();
-        assert_eq!(conflicts, [(&"shop.example".to_owned(), &Rights::Administer)]);
-        assert_eq!(access.rights(Some("shop.example")), Some(Rights::Administer));
+        assert_eq!(access.conflict(), Some("shop.example"));
     }
 }

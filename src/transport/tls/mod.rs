@@ -12,7 +12,8 @@
 //! - Files are reloaded at run time. If they are invalid, the previous configuration stays in use
 //!   and the node warns.
 //! - A connection is closed once the peer's certificate is no longer trusted.
-//! - A setting that defeats the protection raises a warning for as long as it is set.
+//! - An access rule that would be ignored is an error. Allowing plaintext raises a warning for as
+//!   long as it is set.
 
 mod access;
 mod authority;
@@ -26,7 +27,7 @@ mod secret;
 mod tests;
 mod validity;
 
-use std::{collections::BTreeSet, fmt, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::{io::split, net::TcpStream};
 use tokio_rustls::{
@@ -35,7 +36,7 @@ use tokio_rustls::{
 };
 
 use self::{
-    access::AccessList,
+    access::{AccessList, Others},
     configs::{CertChain, Fingerprints, TlsConfigs},
     errors::TrustModel,
     validity::Validity,
@@ -73,8 +74,10 @@ type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 /// ```no_run
 /// # use sixbells::{Node, Rights, StateMachine, Tls};
 /// # fn configure<S: StateMachine>() {
-/// let tls = Tls::files("tls.crt", "tls.key", "ca.crt").grant("ops.example", Rights::Administer);
-/// let builder = Node::<S>::builder(1).tls(tls);
+/// let tls = Tls::files("tls.crt", "tls.key", "ca.crt")
+///     .grant("ops.example", Rights::Administer)
+///     .only_granted();
+/// let builder = Node::<S>::builder(1).cluster("bank").tls(tls);
 /// # }
 /// ```
 ///
@@ -179,7 +182,11 @@ impl Tls {
     ///
     /// A node's certificate needs two names: the host of its address, and `node-ID.CLUSTER`, such
     /// as `node-3.bank`. Any other certificate belongs to a client, which is identified by its
-    /// first DNS name. Clients may read and write unless [`grant`](Self::grant) sets other rights.
+    /// first DNS name.
+    ///
+    /// A CA often signs for other services too. A node therefore starts only if it names its
+    /// [cluster](crate::Builder::cluster), and calls [`only_granted`](Self::only_granted) or
+    /// [`grant_others`](Self::grant_others).
     pub fn files(
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
@@ -195,12 +202,10 @@ impl Tls {
     /// Sets the rights of the client whose certificate has `name` as its first DNS name.
     ///
     /// Case and a trailing dot are ignored. A wildcard such as `*.shop.example` is a literal name,
-    /// not a pattern. This has no effect with a [`Secret`], where the credential determines the
-    /// rights.
+    /// not a pattern. A grant for any other name in the certificate does not match.
     ///
-    /// A grant for any other name in the certificate is ignored, so that client may still read and
-    /// write. Use [`only_granted`](Self::only_granted) to reject such clients. If grants for one
-    /// name conflict, the last one wins, and the node logs a warning at startup.
+    /// Conflicting grants for one name are a startup error. So is a grant with a [`Secret`], where
+    /// the credential determines the rights.
     pub fn grant(mut self, name: impl Into<String>, rights: Rights) -> Self {
         self.access.grant(&name.into(), rights);
         self
@@ -213,7 +218,7 @@ impl Tls {
     ///
     /// Set it on every node, with a rolling restart. If it names a member, such as `node-3.bank`,
     /// set it on the clients too. Copy the name from the certificate: a replica that has healed as
-    /// node 103 is still `node-3.bank`. It has no effect with a [`Secret`].
+    /// node 103 is still `node-3.bank`. It is an error with a [`Secret`].
     #[doc(alias("deny", "revoke", "denylist"))]
     pub fn refuse(mut self, name: impl Into<String>) -> Self {
         self.access.deny(&name.into());
@@ -221,21 +226,19 @@ impl Tls {
     }
 
     /// Admits only clients that have a [`grant`](Self::grant). Members need no grant.
-    ///
-    /// By default, every client with a certificate from a trusted CA may read and write.
     #[doc(alias = "allowlist")]
     pub fn only_granted(mut self) -> Self {
-        self.access.default_rights = None;
+        self.access.set_others(Others::Rejected);
         self
     }
 
-    /// Also accepts plaintext connections, and falls back to plaintext if a peer has no TLS.
+    /// Sets the rights of every client that has a certificate from a trusted CA, but no
+    /// [`grant`](Self::grant).
     ///
-    /// **Nothing is protected while this is set.** Use it to enable TLS on a running cluster:
-    /// restart every node and client with it, then again without it.
-    #[doc(alias = "plaintext")]
-    pub fn also_plain(mut self) -> Self {
-        self.allow_plaintext = true;
+    /// That includes a client whose grant has a typo, so prefer
+    /// [`only_granted`](Self::only_granted) unless the CA signs for this cluster alone.
+    pub fn grant_others(mut self, rights: Rights) -> Self {
+        self.access.set_others(Others::Granted(rights));
         self
     }
 
@@ -379,9 +382,24 @@ impl Encryption for Tls {
         &self,
         member_name: Option<String>,
     ) -> Result<Arc<dyn Encryption>, StartError> {
+        if member_name.is_some() && self.uses_certificates() && self.access.others().is_none() {
+            return Err(StartError::Config(
+                "TLS: the rights of clients without a grant are not set. Call `Tls::only_granted` \
+                 to reject them, or `Tls::grant_others` to admit everyone that the CA has signed"
+                    .into(),
+            ));
+        }
         let endpoint = Self { state: Arc::default(), ..self.clone() };
         endpoint.load_credentials(member_name)?;
         Ok(Arc::new(endpoint))
+    }
+
+    fn with_plaintext(&self) -> Arc<dyn Encryption> {
+        Arc::new(Self { allow_plaintext: true, state: Arc::default(), ..self.clone() })
+    }
+
+    fn uses_certificates(&self) -> bool {
+        matches!(self.source, CredentialSource::Files { .. })
     }
 
     fn mark_as_replica(&self) {
@@ -478,15 +496,14 @@ impl Encryption for Tls {
         let fingerprints = state.configs.as_ref().map(|configs| configs.fingerprints.clone());
         let Fingerprints { presented, trusted } = fingerprints.unwrap_or_default();
         let unchanged = state.trust_changed_at.map(|at| at.elapsed()).unwrap_or_default();
-        let has_names = matches!(self.source, CredentialSource::Files { .. });
 
         TlsStatus {
             presents: presented,
             trusts: trusted,
-            refuses: if has_names { self.access.denied().clone() } else { BTreeSet::new() },
+            refuses: self.access.denied().clone(),
             unchanged_ms: u64::try_from(unchanged.as_millis()).unwrap_or(u64::MAX),
             accepts_plaintext: self.allow_plaintext,
-            admits_ungranted: has_names && self.access.default_rights.is_some(),
+            admits_ungranted: self.access.other_rights() >= Some(Rights::Write),
         }
     }
 
@@ -495,10 +512,6 @@ impl Encryption for Tls {
         let now = TokioRuntime::wall();
         let expiry = state.validity.iter().find_map(|validity| validity.warning(&self.source, now));
         let plaintext_warning = self.allow_plaintext.then(|| PLAINTEXT_WARNING.to_owned());
-        let has_deny_list = !self.access.denied().is_empty();
-        let ineffective_refusal = (has_deny_list
-            && matches!(self.source, CredentialSource::Secret(_)))
-        .then(|| INEFFECTIVE_REFUSAL_WARNING.to_owned());
         state
             .reload_error
             .clone()
@@ -506,7 +519,6 @@ impl Encryption for Tls {
             .into_iter()
             .chain(state.host_warning(&self.source).filter(|_| state.ever_covered_host))
             .chain(plaintext_warning)
-            .chain(ineffective_refusal)
             // With explicit IDs, such a name may be right, so the warning at startup must do.
             .chain(self.access.misnamed_replicas().filter(|_| state.is_replica))
             .collect()
@@ -518,12 +530,9 @@ impl Encryption for Tls {
 }
 
 /// The warning for as long as a node accepts plaintext connections.
-const PLAINTEXT_WARNING: &str = "this node accepts connections without TLS (`also_plain`), so \
-     anyone who can reach it can read and change all data. Once all nodes and clients use TLS, \
-     restart the nodes without `also_plain`";
-
-const INEFFECTIVE_REFUSAL_WARNING: &str = "`Tls::refuse` has no effect with a shared secret, \
-     because credentials have no names. To lock out a client, rotate the secret instead";
+const PLAINTEXT_WARNING: &str = "this node accepts connections without TLS, so anyone who can \
+     reach it can read and change all data. Once all nodes and clients use TLS, restart the nodes \
+     without `allow_plaintext` (SIXBELLS_ALLOW_PLAINTEXT)";
 
 impl Tls {
     fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError> {
@@ -533,12 +542,6 @@ impl Tls {
             tracing::warn!(
                 "the grant for {name} has no effect, because `Tls::refuse` overrides it; remove \
                                  the grant"
-            );
-        }
-        for (name, rights) in self.access.conflicting_grants() {
-            tracing::warn!(
-                "{name} has conflicting grants, and the last one ({rights:?}) overrides the \
-                 others; keep one `Tls::grant` call per name"
             );
         }
         self.access.misnamed_replicas().for_each(|warning| tracing::warn!("{warning}"));
@@ -563,27 +566,29 @@ impl Tls {
         Ok(())
     }
 
-    /// Rejects access rules that could never match a client.
+    /// Rejects access rules that would be ignored.
     fn check_access(&self) -> Result<(), String> {
         if let Some(name) = self.access.invalid_name() {
             return Err(format!("{name:?} in `grant` or `refuse` is not a valid DNS name"));
         }
-        // `default_rights` is `None` if `only_granted` was called.
-        match (self.access.default_rights, &self.source) {
-            (None, CredentialSource::Secret(_)) => Err(
-                "`Tls::only_granted` cannot be used with a shared secret. It identifies clients \
-                 by the names in their certificates, and a credential derived from a secret has \
-                 no name. Use certificates, or remove `only_granted`"
-                    .into(),
-            ),
-            (None, _) if self.allow_plaintext => {
-                Err("`Tls::only_granted` cannot be used with `also_plain`. It identifies \
-                     clients by the names in their certificates, and a client without TLS \
-                     has no name. Remove one of the two calls"
-                    .into())
-            }
-            _ => Ok(()),
+        if let Some(clients) = self.access.conflict() {
+            return Err(format!("several calls set different rights for {clients}. Keep only one"));
         }
+        if !self.uses_certificates() && self.access != AccessList::default() {
+            return Err(
+                "`grant`, `grant_others`, `only_granted` and `refuse` cannot be used with \
+                a shared secret, because a credential has no name. Remove the call, or use \
+                certificates. To lock out a client, rotate the secret"
+                    .into(),
+            );
+        }
+        if self.allow_plaintext && self.access.others() == Some(Others::Rejected) {
+            return Err("`Tls::only_granted` cannot be used with `allow_plaintext` \
+                (SIXBELLS_ALLOW_PLAINTEXT), because a client without TLS has no name. Remove that \
+                setting, or call `grant_others` until all clients use TLS"
+                .into());
+        }
+        Ok(())
     }
 
     /// Explains a TLS error on an outbound connection.

@@ -82,6 +82,14 @@ async fn write(from: &TcpTransport, to: &Peer) -> Result<(), String> {
     call(from, to, Lane::Client, Kind::Propose).await
 }
 
+fn or_plaintext(tls: Tls) -> Tls {
+    Tls { allow_plaintext: true, ..tls }
+}
+
+fn without_rules(tls: Tls) -> Tls {
+    Tls { access: AccessList::default(), ..tls }
+}
+
 /// Derives a client's TLS settings from the cluster secret.
 fn credential(secret: &Secret, rights: Rights) -> Option<Tls> {
     Some(secret.credential(rights).unwrap().parse::<Secret>().unwrap().into())
@@ -216,7 +224,7 @@ async fn secret_rotates_without_downtime() {
 async fn tls_migration_needs_no_downtime() {
     let secret = Secret::generate();
     let plain = || None;
-    let both = || Some(Tls::from(secret.clone()).also_plain());
+    let both = || Some(or_plaintext(secret.clone().into()));
     let only = || Some(Tls::from(secret.clone()));
     let steps: [&dyn Fn() -> Option<Tls>; 3] = [&plain, &both, &only];
     for (server, tls) in steps.iter().enumerate() {
@@ -295,9 +303,11 @@ impl TestCa {
         self.files(file)
     }
 
+    /// Returns settings with which a node lets every client of this CA write.
     fn files(&self, file: &str) -> Tls {
         let path = |name: String| self.dir.path().join(name);
         Tls::files(path(format!("{file}.crt")), path(format!("{file}.key")), path("ca".into()))
+            .grant_others(Rights::Write)
     }
 }
 
@@ -380,8 +390,6 @@ async fn refused_member_is_blocked_in_both_directions() {
     );
     let leader = node(2, Some(files(2).refuse("node-1.bells")));
     assert_rejected(call(&leader, &to, Lane::Log, Kind::Append).await, "`Tls::refuse` blocks here");
-    let ineffective = open_tls(Some(Tls::from(Secret::generate()).refuse("node-3.bells")), None);
-    assert_eq!(ineffective.unwrap().warnings(), [INEFFECTIVE_REFUSAL_WARNING]);
 }
 
 /// Chain errors must name their actual cause, rather than a secret mismatch or the wrong file.
@@ -449,32 +457,36 @@ async fn deny_list_and_allow_list_reject_clients() {
         write(&client("left.example"), &to).await,
         "the client left.example is denied access",
     );
-    let strict = server().grant("app.example", Rights::Write).only_granted();
+    let strict = without_rules(server()).grant("app.example", Rights::Write).only_granted();
     let (_strict, _its_service, to) = start_server(Some(strict)).await;
     write(&client("app.example"), &to).await.unwrap();
     assert_rejected(write(&client("other.example"), &to).await, "other.example is denied access");
     let member = node(2, Some(ours.sign("two", &["node-2.bells"], 2999)));
     call(&member, &to, Lane::Log, Kind::Append).await.unwrap();
-    for nameless in [Tls::from(Secret::generate()), server().also_plain()] {
+    for nameless in [Tls::from(Secret::generate()), or_plaintext(without_rules(server()))] {
         let error = nameless.only_granted().load_credentials(None).unwrap_err().to_string();
         assert!(error.contains("has no name"), "{error}");
     }
 }
 
-/// A node left with `also_plain` after a migration must keep warning that it is unprotected.
+/// A node left with `allow_plaintext` after a migration must keep warning that it is unprotected.
 #[tokio::test]
 async fn node_warns_while_plaintext_is_allowed() {
     let (dir, secret) = (TempDir::new().unwrap(), Secret::generate());
     let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    for (tls, expected) in [(Tls::from(secret.clone()).also_plain(), 1), (secret.into(), 0)] {
+    for (is_allowed, expected) in [(true, 1), (false, 0)] {
         let builder = crate::Node::<Lockers>::builder(1).peers([(1, addr.to_string())]);
-        let node = builder.data_dir(dir.path()).tls(tls).start().await.unwrap();
+        let builder = builder.secret(secret.clone()).allow_plaintext(is_allowed);
+        let node = builder.data_dir(dir.path()).start().await.unwrap();
         while !node.ready().is_ok() {
             TokioRuntime::sleep(RELOAD_INTERVAL).await;
         }
         let (warnings, why) = (node.status().warnings, node.why().await.findings);
         assert_eq!((warnings.len(), why.len()), (expected, expected), "{warnings:?} {why:?}");
-        assert!(warnings.iter().all(|warning| warning.contains("`also_plain`")), "{warnings:?}");
+        assert!(
+            warnings.iter().all(|warning| warning.contains("`allow_plaintext`")),
+            "{warnings:?}"
+        );
         node.shutdown().await;
     }
 }
@@ -485,11 +497,11 @@ async fn eventual_mode_warns_and_audits() {
     let (log, _guard) = audit::log::capture();
     let dir = TempDir::new().unwrap();
     let builder = crate::Node::<Lockers>::builder(1).peers([(1, "127.0.0.1:0")]);
-    let tls = Tls::from(Secret::generate()).also_plain();
-    let node = builder.data_dir(dir.path()).tls(tls).start_eventual().await.unwrap();
+    let builder = builder.secret(Secret::generate()).allow_plaintext(true);
+    let node = builder.data_dir(dir.path()).start_eventual().await.unwrap();
     let (warnings, why) = (node.status().warnings, node.why().await.findings);
     assert_eq!((warnings.len(), why.len()), (1, 1), "{warnings:?} {why:?}");
-    assert!(warnings[0].contains("`also_plain`"), "{warnings:?}");
+    assert!(warnings[0].contains("`allow_plaintext`"), "{warnings:?}");
     node.add(2, "shop-2.example:7000").await.unwrap();
     let log = log.text();
     assert!(log.contains("client=\"this program\" order=\"add node 2 at"), "{log}");

@@ -227,20 +227,24 @@ async fn custom_environment_warns_about_ignored_settings() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn tmpfs_and_wildcard_peers_raise_warnings() {
-    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    let builder = |name| {
-        Node::<Ledger>::builder(1)
-            .peers([(1, "0.0.0.0:0")])
-            .listen("127.0.0.1:0")
-            .data_dir(dir.path().join(name))
-    };
-    let strong = builder("strong").start().await.unwrap();
-    let eventual = builder("eventual").start_eventual().await.unwrap();
-    for warnings in [strong.status().warnings.concat(), eventual.status().warnings.concat()] {
-        assert!(warnings.contains("is on tmpfs"), "{warnings}");
-        assert!(warnings.contains("lists node 1 at 0.0.0.0:0"), "{warnings}");
+    for (dir, addr, expected) in [
+        (tempfile::tempdir_in("/dev/shm").unwrap(), "127.0.0.1:0", "is on tmpfs"),
+        (tempfile::tempdir().unwrap(), "0.0.0.0:0", "lists node 1 at 0.0.0.0:0"),
+    ] {
+        let builder = |name| {
+            Node::<Ledger>::builder(1)
+                .peers([(1, addr)])
+                .listen("127.0.0.1:0")
+                .allow_plaintext(true)
+                .data_dir(dir.path().join(name))
+        };
+        let strong = builder("strong").start().await.unwrap();
+        let eventual = builder("eventual").start_eventual().await.unwrap();
+        for warnings in [strong.status().warnings.concat(), eventual.status().warnings.concat()] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+        tokio::join!(strong.shutdown(), eventual.shutdown());
     }
-    tokio::join!(strong.shutdown(), eventual.shutdown());
 }
 
 #[tokio::test]

@@ -64,6 +64,7 @@ async fn node_whose_name_resolves_to_loopback_names_the_setting() {
     let name = addrs[0].replace("127.0.0.1", "127.1");
     // The route keeps the calls to node 2 on this machine.
     let builder = real_time::builder::<Ledger>(1).data_dir(dir.path()).route(2, &addrs[1]);
+    let builder = builder.allow_plaintext(true).bootstrap(true);
     let node = builder.peers([(1, &*name), (2, REMOTE)]).start().await.unwrap();
 
     let warns = || node.status().to_string().contains("`listen` set to 0.0.0.0");
