@@ -1,4 +1,4 @@
-//! The command never prints a secret that was given in place of a file name.
+//! The command keeps secrets private, also one that was given in place of a file name.
 
 use std::process::Command;
 
@@ -46,5 +46,26 @@ fn a_conflict_with_tls_names_the_environment_variable() {
         let text = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{text}");
         assert!(text.contains("SIXBELLS_SECRET"), "{text}");
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn redirected_secret_and_credential_get_mode_600() {
+    use std::{fs, os::unix::fs::PermissionsExt};
+
+    let dir = tempfile::TempDir::new().unwrap();
+    for (name, args) in
+        [("secret", &["secret"][..]), ("reader", &["secret", "read", "--secret", "secret"])]
+    {
+        let path = dir.path().join(name);
+        let file = fs::File::create(&path).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+
+        let mut command = Command::new(env!("CARGO_BIN_EXE_sixbells"));
+        assert!(command.args(args).current_dir(&dir).stdout(file).status().unwrap().success());
+
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        sixbells::Secret::from_file(&path).unwrap();
     }
 }
