@@ -463,6 +463,14 @@ impl EndpointSelector {
             error if error.is_applied_without_response() => RetryAction::Stop,
             // In eventual mode (`AnyNode`), another node may still know the session.
             Error::SessionExpired if route.target != RouteTarget::AnyNode => RetryAction::Stop,
+            // A local read has reached a node that has never had any data.
+            Error::Unavailable(_)
+                if route.target == RouteTarget::Nearest
+                    && !route.needs_quorum
+                    && error.code() == ErrorCode::NoLeader =>
+            {
+                self.failover_or_backoff(route, now)
+            }
             _ if route.target == RouteTarget::Nearest => RetryAction::Stop,
             Error::NotLeader { leader: Some((leader_id, advertised_addr)) } => {
                 if self.follow_redirect(route, addr, *leader_id, advertised_addr, now) {

@@ -27,6 +27,11 @@ impl<R: Runtime> NodeContext<R> {
         Ok(applied.map_or(0, |last| end_position(last.index)))
     }
 
+    /// Whether this node's state comes from a cluster, as opposed to being the initial one.
+    pub(crate) fn has_applied_entry(&self) -> Result<bool, Error> {
+        self.state.with_cached_summary(|state| state.applied().is_some())
+    }
+
     pub(crate) fn watch_applied(&self) -> AppliedWatcher<'_, R> {
         AppliedWatcher {
             raft: self.raft.watch_apply_progress(),

@@ -10,9 +10,17 @@
 //! write that was acknowledged before the read started. This guarantee does not depend on clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
-//! A local read always skips it. No read writes anything, so a failed read is safe to retry.
+//! A local read always skips it, but fails on a node that has never had any data. No read writes
+//! anything, so a failed read is safe to retry.
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -26,7 +34,7 @@ use crate::{
         pending::{self, AdmittedRequest},
     },
     encoding::payload::Payload,
-    error::{Error, expired},
+    error::{Error, ErrorCode, expired},
     handle::{
         backend::{Aged, encode_query},
         require_runtime,
@@ -57,6 +65,8 @@ pub(crate) struct ReadService<R: Runtime> {
     fence: Arc<SplitBrainFence>,
     staleness: StalenessBound,
     running: RunningQueries,
+    /// Set if the node started with a log, or once a read has seen it apply an entry.
+    has_data: AtomicBool,
 }
 
 impl<R: Runtime> ReadService<R> {
@@ -73,6 +83,7 @@ impl<R: Runtime> ReadService<R> {
             fence: fence.clone(),
             staleness: StalenessBound::default(),
             running: RunningQueries::default(),
+            has_data: AtomicBool::new(ctx.has_log()),
         })
     }
 
@@ -213,6 +224,7 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Option<Duration>), Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
+        self.ensure_has_data()?;
         let read = self.lock_before(deadline, None, |lock| self.local_read_with_age(lock, query));
         let Aged { answer, age } = read.await?.ok_or_else(query_expired)??;
         Ok((answer, age))
@@ -335,6 +347,38 @@ impl<R: Runtime> ReadService<R> {
         }
     }
 
+    /// Fails if this node has never had any data. Its initial state is no stale copy of the
+    /// cluster's: the node may have lost its volume, and would deny every acknowledged write.
+    fn ensure_has_data(&self) -> Result<(), Error> {
+        if self.has_data.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if self.ctx.has_applied_entry()? {
+            self.has_data.store(true, Ordering::Release);
+            return Ok(());
+        }
+        self.ctx.ensure_running()?;
+        let cause = self.ctx.no_leader_reason();
+        Err(Error::unavailable(format!("this node has no data yet: {cause}"))
+            .or_code(ErrorCode::NoLeader))
+    }
+
+    /// Waits up to the request timeout until this node has data, because its cluster may be forming.
+    /// A client's read does not wait, so that the client can try another node.
+    pub(crate) async fn wait_for_data(&self) -> Result<(), Error> {
+        if self.ensure_has_data().is_ok() {
+            return Ok(());
+        }
+        require_runtime::<R>()?;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+        loop {
+            match self.ensure_has_data() {
+                Err(Error::Unavailable(_)) if self.ctx.back_off(deadline).await => {}
+                result => return result,
+            }
+        }
+    }
+
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
     /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
     /// stopped the node.
@@ -421,6 +465,7 @@ impl<R: Runtime> ReadService<R> {
     ) -> Message {
         let result = async {
             self.admission.validate_query(query, self.ctx.state.version())?;
+            self.ensure_has_data()?;
             let read = self.lock_before(deadline, None, |lock| self.local_read(lock, query));
             read.await?.ok_or_else(query_expired)?
         };

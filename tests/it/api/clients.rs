@@ -272,7 +272,7 @@ fn request_that_times_out_in_the_send_queue_fails_definitely() {
 
 /// While a node is being replaced, its address is served by a node that belongs to no cluster yet.
 #[tokio::test(start_paused = true)]
-async fn new_client_uses_an_empty_node_only_if_no_member_responds() {
+async fn new_client_never_reads_from_an_empty_node() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     cluster.increment(1, 7, 1).await.unwrap();
     assert_eq!(cluster.converged_value(7).await, 1);
@@ -286,7 +286,8 @@ async fn new_client_uses_an_empty_node_only_if_no_member_responds() {
         sleep_secs(1).await;
     }
     assert_eq!(connect("writer", &[4, 2, 3]).write(Command::Add(7, 1)).await, Ok(2));
-    assert_eq!(connect("alone", &[4, 5]).read_local(7).await, Ok(0));
+    let error = connect("alone", &[4]).read_local(7).await.unwrap_err();
+    assert!(error.to_string().contains("no data yet"), "{error}");
 
     // Once the node has joined, it is the nearest member again.
     cluster.node(1).add(4, addr(4)).await.unwrap();
