@@ -8,6 +8,7 @@ use std::{io, time::Duration};
 
 use crate::{
     encoding::codec,
+    error::Error,
     runtime::TokioRuntime,
     storage::{ClusterMeta, Disk, Identity, Record},
     strong,
@@ -59,4 +60,15 @@ pub fn cluster_id(disk: &dyn Disk) -> Option<u64> {
 pub async fn why(transport: &dyn Transport, addr: String, timeout: Duration) -> Option<Why> {
     let peer = Peer { addr, node: None, disk: None };
     rpc::Diagnose.call(transport, &peer, Lane::Client, timeout).await.ok()?.ok()
+}
+
+/// Sends the requests of `sixbells init` to the node at `addr`. For tests on another transport than
+/// TCP.
+#[doc(hidden)]
+pub async fn init(transport: &dyn Transport, addr: String) -> Result<(), Error> {
+    let peer = Peer { addr, node: None, disk: None };
+    let prepared = rpc::PrepareInit.call(transport, &peer, Lane::Client, rpc::INIT_TIMEOUT).await;
+    let disks = prepared.map_err(|error| Error::Unavailable(error.reason()))??;
+    let formed = rpc::Init { disks }.call(transport, &peer, Lane::Client, rpc::INIT_TIMEOUT).await;
+    formed.map_err(|error| Error::unknown(error.to_string()))?
 }

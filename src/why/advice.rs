@@ -29,9 +29,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              directories. The node retries by itself while all founders are running."
         }
         Cause::BootstrapForbidden => {
-            "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
-             a backup into new directories. For a first start, unset SIXBELLS_BOOTSTRAP until the \
-             cluster has formed."
+            "If the cluster ever had data, check the data path and mount the volumes. If they are \
+             lost, restore a backup into new directories. Only for a first start, run `sixbells \
+             init --at ADDR` with the address of any founder."
         }
         Cause::PeersDiffer => "Give all founders the same `peers`, then restart them.",
         Cause::LoopbackAddress => {

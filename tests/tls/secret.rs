@@ -84,6 +84,20 @@ async fn access_requires_secret_and_matching_rights() {
 }
 
 #[tokio::test]
+async fn init_requires_admin_rights() {
+    let secret = Secret::generate();
+    let cluster = start_cluster(&|builder| builder.secret(secret.clone()).bootstrap(false)).await;
+    let admin = |rights| AdminClient::connect_tls(&cluster.addrs, "", credential(&secret, rights));
+
+    let error = admin(Rights::Write).unwrap().init().await.unwrap_err();
+    assert_eq!(error.refusal(), Some(Refusal::Forbidden), "{error}");
+    assert!(cluster.node(1).status().voters.is_empty());
+
+    admin(Rights::Administer).unwrap().init().await.unwrap();
+    assert_eq!(cluster.node(1).status().voters.len(), 3);
+}
+
+#[tokio::test]
 async fn why_does_not_blame_the_network_for_a_rejected_secret() {
     let (secret, other) = (Secret::generate(), Secret::generate());
     let cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;

@@ -6,6 +6,7 @@ mod backup;
 mod call;
 mod closed_pipe;
 mod cluster;
+mod init;
 mod interrupted;
 mod members;
 mod offline;

@@ -63,9 +63,10 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         let listed_addr = self.ctx.cluster_meta.peers.get(&node);
-        if !self.ctx.may_bootstrap && !self.has_backup(node, listed_addr.or(peers.get(&node))).await
+        if !self.may_bootstrap_with(attempt)
+            && !self.has_backup(node, listed_addr.or(peers.get(&node))).await
         {
-            return Err(Error::invalid("may not bootstrap, because SIXBELLS_BOOTSTRAP is false"));
+            return Err(Error::invalid("is waiting for `sixbells init`"));
         }
 
         // Two clusters that use the same node IDs may both list this node. If the two `peers` lists
@@ -171,7 +172,7 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     /// Probes whichever node runs at `addr`, because a replica's node ID can change.
-    async fn identify(&self, addr: &str) -> Option<NodeInfo> {
+    pub(super) async fn identify(&self, addr: &str) -> Option<NodeInfo> {
         identify(&*self.ctx.transport, None, addr, self.ctx.config.append_timeout).await.ok()
     }
 

@@ -9,6 +9,8 @@
 //!    still the coordinator, and the disks are the same, it *founds* the cluster: it stores the first
 //!    entry, or the backup.
 //!
+//! Without a backup, every founder must also have permission, from its settings or from [`init`].
+//!
 //! A coordinator abandons its attempt if it restarts, or if a poll contradicts step 2. It then
 //! releases its own commitment. The other founders release theirs when they see that.
 //!
@@ -37,6 +39,7 @@
 
 mod commitment;
 mod from_backup;
+mod init;
 mod poll;
 pub(super) mod restore;
 mod rules;
@@ -56,6 +59,7 @@ use crate::{
     error::Error,
     runtime::{Instant, Runtime, sync::Mutex},
     status::strong::Member,
+    transport::rpc::FounderDisks,
     types::{
         affiliation::{Affiliation, Attempt},
         ids::{DiskId, NodeId},
@@ -69,8 +73,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial polling interval. Members that are started together come up within milliseconds.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-const FORBIDDEN: &str = "all founders have empty data directories, and `bootstrap` \
-    (SIXBELLS_BOOTSTRAP) is false, so they will not form a new cluster";
+const FORBIDDEN: &str = "all founders have empty data directories. If the cluster ever had data, \
+    mount its volumes or restore a backup. Otherwise, run `sixbells init` to form it";
 
 /// The state of this process's part in the bootstrap.
 struct Progress<R: Runtime> {
@@ -100,6 +104,8 @@ pub(crate) struct Bootstrap<R: Runtime> {
     fence: Arc<SplitBrainFence>,
     /// The backup to bootstrap the cluster from, until the restore has finished.
     pending_restore: Mutex<Option<PendingRestore>>,
+    /// The disks on which `sixbells init` has allowed an empty cluster.
+    permit: Mutex<Option<FounderDisks>>,
     /// Held from a decision to change the cluster ID until the change is durable.
     affiliation_lock: tokio::sync::Mutex<()>,
 }
@@ -121,6 +127,7 @@ impl<R: Runtime> Bootstrap<R> {
             snapshots: snapshots.clone(),
             fence: fence.clone(),
             pending_restore: Mutex::default(),
+            permit: Mutex::default(),
             affiliation_lock: tokio::sync::Mutex::default(),
         })
     }
@@ -173,7 +180,7 @@ impl<R: Runtime> Bootstrap<R> {
 
         let poll = self.poll_founders(progress.waiting_since).await;
         let coordination = progress.coordination.as_ref();
-        let step = rules::next_step(node_id, self.ctx.may_bootstrap, &poll, coordination);
+        let step = rules::next_step(node_id, self.may_bootstrap(&poll), &poll, coordination);
         let forbidden = (step == Step::Forbidden).then(|| FORBIDDEN.into());
         self.ctx.warnings.set(WarningKind::BootstrapForbidden, forbidden);
 

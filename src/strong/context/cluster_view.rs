@@ -74,7 +74,7 @@ impl<R: Runtime> NodeContext<R> {
             [WarningKind::NoLeader, WarningKind::HighLatency, WarningKind::LeaderUnreachable]
                 .into_iter()
                 .chain([WarningKind::BootstrapStalled, WarningKind::BootstrapBlocked])
-                .chain([WarningKind::RestoreFailed])
+                .chain([WarningKind::RestoreFailed, WarningKind::BootstrapForbidden])
                 .chain(peers);
         let reason = causes.find_map(|cause| self.warnings.message(cause));
         reason.unwrap_or_else(|| match self.live_leader() {

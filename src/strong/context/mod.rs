@@ -67,7 +67,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     /// The other replicas, or the addresses from `Builder::join`. Set before the tasks start.
     pub(crate) seeds: OnceLock<Vec<Peer>>,
     pub(super) replica: Option<ReplicaState>,
-    /// Whether this node may help to form an empty cluster.
+    /// Whether this node may help to form an empty cluster without `sixbells init`.
     pub(super) may_bootstrap: bool,
     /// Whether this node, as the leader, tries each entry on a copy of the state.
     pub(super) catches_panics: bool,

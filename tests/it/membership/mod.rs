@@ -6,6 +6,7 @@ mod changes;
 mod connections;
 mod copies;
 mod founding;
+mod init;
 mod join;
 mod join_faults;
 mod learners;

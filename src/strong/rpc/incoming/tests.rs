@@ -34,6 +34,9 @@ fn required_access_of_requests_sent_as_admin() {
         (ADMIN, AdminRequest::IfMembers { members: [1].into(), op: Box::new(forward) }),
         (ADMIN, AdminRequest::Backup { id: 1, offset: 0 }),
         (ADMIN, AdminRequest::Snapshot),
+        (ADMIN, AdminRequest::PrepareInit),
+        (ADMIN, AdminRequest::Init { disks: [(1, 2)].into() }),
+        (MEMBER, AdminRequest::PermitBootstrap { disks: [(1, 2)].into() }),
         (MEMBER, AdminRequest::FetchSnapshot { id: 1, offset: 0, entry: LogId::default() }),
     ] {
         assert_eq!(required_access(&message(Kind::Admin, &request)), expected, "{request:?}");

@@ -1,6 +1,6 @@
 //! Tests the cases in which replicas must not act by themselves.
 
-use sixbells::{Config, Node, why::Cause};
+use sixbells::{Config, Node, inspect, runtime::TokioRuntime, why::Cause};
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{
@@ -60,11 +60,37 @@ fn forbidden_bootstrap_waits_for_a_backup() {
             fleet.start_with(position, fleet.builder(position).bootstrap(false));
         }
         sleep_secs(5).await;
-        fleet.wait_for_warning(2, "SIXBELLS_BOOTSTRAP").await;
+        fleet.wait_for_warning(2, "sixbells init").await;
 
         fleet.detach(2).await;
         fleet.start_with(2, fleet.builder(2).bootstrap(false).restore(&backup));
         fleet.assert_serves(&[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn replicas_need_init_to_form_but_not_to_heal() {
+    with_empty_fleet(3, async |fleet| {
+        let operator = fleet.network.client::<TokioRuntime>("operator", "sixbells");
+        for position in 1..=3 {
+            fleet.start_with(position, fleet.builder(position).bootstrap(false));
+        }
+        fleet.wait_for_warning(2, "sixbells init").await;
+
+        inspect::init(&*operator, addr(2)).await.unwrap();
+        fleet.assert_serves(&[1, 2, 3]).await;
+
+        fleet.detach(3).await;
+        fleet.start_with(3, fleet.builder(3).bootstrap(false));
+        fleet.assert_serves(&[1, 2, 103]).await;
+
+        // Only the healed replica, which is no longer node 3, still has the data.
+        fleet.detach(1).await;
+        fleet.detach(2).await;
+        fleet.start_with(1, fleet.builder(1).bootstrap(false));
+        sleep_secs(1).await;
+        let error = inspect::init(&*operator, addr(1)).await.unwrap_err();
+        assert!(error.to_string().contains("already exists"), "{error}");
     });
 }
 
@@ -78,7 +104,7 @@ fn any_node_with_peers_can_forbid_the_bootstrap() {
 
             sleep_secs(3).await;
 
-            let why = fleet.wait_for_diagnosis(2, "SIXBELLS_BOOTSTRAP").await;
+            let why = fleet.wait_for_diagnosis(2, "sixbells init").await;
             assert_eq!(why.findings[0].cause, Cause::BootstrapForbidden, "{why}");
             assert!(fleet.status(1).voters.is_empty());
         });
