@@ -141,7 +141,8 @@ async fn handle_finish(
     reply(queue.finish(id, attempt).await)
 }
 
-/// Routes to the methods under `/api`, and to the handlers above.
+/// Routes to the methods under `/api`, and to the handlers above. Before you serve them to other
+/// hosts, add an authentication layer that names a `Caller`.
 ///
 /// After a restore, IDs exceed 2^53. Both send those as strings, because JavaScript would round them.
 fn routes(node: &Node<Queue>) -> anyhow::Result<Router> {
@@ -255,7 +256,8 @@ mod tests {
         let server = tokio::spawn(axum::serve(listener, routes(node)?).into_future());
 
         let body = body.to_string();
-        let headers = format!("Host: a\r\nConnection: close\r\nContent-Length: {}", body.len());
+        let headers =
+            format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
         stream
             .write_all(format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
             .await?;

@@ -313,7 +313,7 @@ def an_event_source_outlasts_outages(nodes: "list[subprocess.Popen[bytes]]") -> 
 def sigterm_ends_a_node_with_a_paused_caller_and_a_watch(node: "subprocess.Popen[bytes]") -> None:
     watch = http.client.HTTPConnection(HTTP[0], timeout=30)
     with socket.create_connection((watch.host, watch.port)) as paused:
-        paused.sendall(b"POST /api/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")
+        paused.sendall(b"POST /api/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n")
         watch.request("GET", "/api/peek/watch")
         events = watch.getresponse()
         node.terminate()

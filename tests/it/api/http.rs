@@ -117,7 +117,7 @@ async fn start() -> (MemoryCluster<Notes>, Api<Notes>) {
 async fn open<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> Response<Body> {
     let mut lines = head.lines();
     let (verb, path) = lines.next().unwrap().split_once(' ').unwrap();
-    let mut request = Request::builder().method(verb).uri(path).header("host", "api:80");
+    let mut request = Request::builder().method(verb).uri(path);
     for line in lines {
         request = match line.split_once(": ").unwrap() {
             ("caller", name) => request.extension(Caller(name.into())),
@@ -550,15 +550,57 @@ async fn a_shutdown_leaves_only_submitted_writes_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_anonymous_caller_is_served_only_at_loopback() {
+    let (_cluster, api) = start().await;
+    for host in [
+        "other.example:8080",
+        "10.0.0.1",
+        "0.0.0.0:8080",
+        "[2001:db8::1]:8080",
+        "localhost.other.example",
+        "127.0.0.1.other.example:8080",
+        "localhost:80@other.example",
+        "",
+    ] {
+        for request in ["POST /add", "GET /note_count/watch", "GET /", "GET /openapi.json"] {
+            let response = send(&api, &format!("{request}\nhost: {host}"), NOTE).await;
+            assert_fails(&response, 401, Some(false), "Caller");
+            assert_fails(&response, 401, Some(false), "Api::public");
+        }
+    }
+    assert_eq!(send(&api, "POST http://other.example/add", NOTE).await.0, 401, "as in HTTP/2");
+
+    for host in ["localhost", "LocalHost:8080", "127.0.0.1", "127.0.1.2:8080", "[::1]", "[::1]:80"]
+    {
+        assert_eq!(
+            send(&api, &format!("GET /note_count\nhost: {host}"), "").await,
+            ok("0"),
+            "{host}"
+        );
+    }
+    assert_eq!(send(&api, "POST /add\nhost: other.example\ncaller: a", NOTE).await, ok("1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_public_api_serves_every_host_with_the_same_keys() {
+    let (_cluster, api) = start().await;
+    assert_eq!(send(&api, "POST /add\nhost: localhost\nidempotency-key: k", NOTE).await, ok("1"));
+
+    let api = api.public();
+    assert_eq!(send(&api, "POST /add\nhost: api\nidempotency-key: k", NOTE).await, ok("1"));
+    assert_eq!(send(&api, "POST /add\nhost: api\nidempotency-key: l", NOTE).await, ok("2"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_foreign_page_cannot_write() {
     let (_cluster, api) = start().await;
     for (headers, status) in [
         ("sec-fetch-site: cross-site", 403),
         ("sec-fetch-site: same-site", 403),
         ("sec-fetch-site: cross-site\ncontent-type: text/plain; application/json", 403),
-        ("origin: http://api:81", 403),
+        ("host: localhost:80\norigin: http://localhost:81", 403),
         ("origin: null", 403),
-        ("origin: http://api:80", 200),
+        ("host: localhost:80\norigin: http://localhost:80", 200),
         ("sec-fetch-site: same-origin\norigin: https://proxy", 200),
         ("sec-fetch-site: cross-site\ncontent-type: application/json; charset=utf-8", 200),
     ] {
