@@ -14,6 +14,7 @@ x-environment: &environment
   # Listen on all interfaces, because published ports do not reach the container's loopback.
   SIXBELLS_ADMIN: 0.0.0.0:9001
   HTTP: 0.0.0.0:8080
+  HTTP_TOKEN_FILE: /run/secrets/http
   SIXBELLS_SECRET: /run/secrets/cluster
   # For the CLI: `docker compose exec bank-0 sixbells why`.
   SIXBELLS_AT: *replicas
@@ -31,7 +32,7 @@ x-node: &node
     # Set these in the environment or in `.env` to use other base images, such as a mirror's.
     args: [BUILD_IMAGE, RUNTIME_IMAGE]
   environment: *environment
-  secrets: [cluster]
+  secrets: [cluster, http]
   # Restart a node that exits after a fatal error.
   restart: unless-stopped
   # Allow time for a leadership transfer. By default, Docker kills the process after 10 s.
@@ -64,8 +65,8 @@ services:
     hostname: bank-0
     # Each node needs its own volume, because it locks its data directory.
     volumes: ["bank-0:/data"]
-    # Publish on loopback only: these ports have no authentication, and Docker's published ports bypass
-    # the host firewall.
+    # Publish on loopback only: the admin port has no authentication, neither port has TLS, and Docker's
+    # published ports bypass the host firewall.
     ports: ["127.0.0.1:9001:9001", "127.0.0.1:8081:8080"]
   bank-1:
     <<: *node
@@ -88,3 +89,5 @@ secrets:
     # Compose bind-mounts this file, so user 10001 must be able to read it. To rotate the secret, edit
     # the file in place. If you replace the file, the nodes see the old one until they restart.
     file: ./cluster.secret
+  http:
+    file: ./http.secret # A node reads it only when it starts.

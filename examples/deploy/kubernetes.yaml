@@ -133,9 +133,11 @@ spec:
             # restrict access with network-policy.yaml.
             - name: SIXBELLS_ADMIN
               value: 0.0.0.0:9001
-            # This port has no authentication either. Put an authenticating proxy in front of it.
+            # This port needs the token, but has no TLS.
             - name: HTTP
               value: 0.0.0.0:8080
+            - name: HTTP_TOKEN_FILE
+              value: /secrets/http
             - name: SIXBELLS_SECRET
               value: /secrets/cluster
             # For the CLI: `kubectl exec bank-0 -- sixbells why`.

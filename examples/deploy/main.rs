@@ -5,20 +5,22 @@
 //! Kubernetes (see `docs/deploy.md`). To run a single node:
 //!
 //! ```text
-//! SIXBELLS_DATA_DIR=data/deploy SIXBELLS_REPLICAS=127.0.0.1:7001 \
+//! (umask 077; openssl rand -hex 32 > http.secret)
+//! HTTP_TOKEN_FILE=http.secret SIXBELLS_DATA_DIR=data/deploy SIXBELLS_REPLICAS=127.0.0.1:7001 \
 //!     SIXBELLS_ADVERTISE=127.0.0.1:7001 cargo run --example deploy
-//! curl -X POST 127.0.0.1:8080/pay/ada/5
+//! curl -X POST -H "Authorization: Bearer $(cat http.secret)" 127.0.0.1:8080/pay/ada/5
 //! ```
 //!
-//! `Builder::from_env` reads the node's settings (see `docs/configuration.md`). The bank adds two:
+//! `Builder::from_env` reads the node's settings (see `docs/configuration.md`). The bank adds three:
 //!
 //! | Variable | Description |
 //! |---|---|
-//! | `HTTP` | Address of the bank's API, which has no authentication. Default: `127.0.0.1:8080`. |
+//! | `HTTP` | Address of the bank's API. Default: `127.0.0.1:8080`. |
+//! | `HTTP_TOKEN_FILE` | File with the token that callers of that API must send. Required. |
 //! | `SIXBELLS_LOG` | Log filter. Default: `info,openraft=off`. |
 //!
-//! The `bank` module is the state machine, and `web` is the HTTP API. Other Rust programs can
-//! connect directly with `sixbells::Client`.
+//! The `bank` module is the state machine, `web` is the HTTP API, and `token` guards that API. Other
+//! Rust programs can connect directly with `sixbells::Client`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -27,6 +29,7 @@
 
 mod bank;
 mod log_writer;
+mod token;
 mod web;
 
 use std::{env, io::IsTerminal, process::ExitCode, time::Duration};
@@ -45,6 +48,7 @@ use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::Subscriber
 use self::{
     bank::{Answer, Bank, Command, Query},
     log_writer::LogWriter,
+    token::Token,
 };
 
 /// Three hours of log at 100 writes per second: one since the last backup, and two in which to
@@ -73,6 +77,11 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
 
     let config = Config { log_keep_entries: LOG_KEEP_ENTRIES, ..Config::default() };
     let builder = Builder::<Bank>::from_env()?.config(config);
+    let token_file = env_var("HTTP_TOKEN_FILE")?.context(
+        "HTTP_TOKEN_FILE is not set; set it to a file with the output of `openssl rand -hex 32`",
+    )?;
+    let token = Token::from_file(&token_file)
+        .with_context(|| format!("HTTP_TOKEN_FILE is {token_file}"))?;
     let http = env_var("HTTP")?.unwrap_or_else(|| "127.0.0.1:8080".into());
     let http = TcpListener::bind(&http).await.with_context(|| format!("HTTP is {http}"))?;
 
@@ -88,7 +97,7 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
         () = &mut shutdown_signal => return Ok(()),
     };
 
-    let routes = web::routes(node.handle(), metrics.clone());
+    let routes = web::routes(node.handle(), metrics.clone(), token);
     tokio::spawn(axum::serve(http, routes).into_future());
     tokio::spawn(metrics_upkeep_loop(metrics));
     let receipts = node.while_leading(|lead| send_receipts(node.handle(), lead));

@@ -17,7 +17,7 @@ spec:
         - podSelector:
             matchLabels: { bank-client: "true" }
       ports: [{ port: node }]
-    # Only your authenticating proxy. Any direct caller could make payments as any customer.
+    # Only your authenticating proxy. Whoever has the token can make payments as any customer.
     - from:
         - podSelector:
             matchLabels: { bank-login: "true" }

@@ -8,6 +8,9 @@
 //! | `/changes` | Server-sent events: all balances, followed by each change |
 //! | `/metrics` | The metrics of the service and the node |
 //!
+//! Every path needs the [token](crate::token), as `Authorization: Bearer TOKEN` or as `?token=TOKEN`.
+//! Prefer the header, because browsers and proxies record URLs.
+//!
 //! A payment with an `Idempotency-Key` header is applied only once, even if it is retried. Reusing
 //! a key for a different payment returns 422.
 //!
@@ -15,7 +18,7 @@
 //! proxy should set. Without that header, keys are scoped to the account.
 //!
 //! A payment from another site's page returns 403, because a browser would send it with the
-//! visitor's cookies and network access.
+//! visitor's cookies, and your proxy would then add the token.
 //!
 //! Health checks are served on the separate `SIXBELLS_ADMIN` port.
 
@@ -25,6 +28,7 @@ use axum::{
     Router,
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
+    middleware,
     response::{
         Html,
         sse::{Event, KeepAlive, Sse},
@@ -35,9 +39,12 @@ use futures_util::stream::{Stream, unfold};
 use metrics_exporter_prometheus::PrometheusHandle;
 use sixbells::{Changes, Error, Handle, Refusal};
 
-use crate::bank::{Answer, Bank, Command, Query};
+use crate::{
+    bank::{Answer, Bank, Command, Query},
+    token::{self, Token},
+};
 
-pub(crate) fn routes(bank: Handle<Bank>, metrics: PrometheusHandle) -> Router {
+pub(crate) fn routes(bank: Handle<Bank>, metrics: PrometheusHandle, token: Token) -> Router {
     Router::new()
         .route("/", get(async || Html(include_str!("page.html"))))
         .route("/pay/{account}/{amount}", post(pay))
@@ -45,6 +52,7 @@ pub(crate) fn routes(bank: Handle<Bank>, metrics: PrometheusHandle) -> Router {
         .route("/changes", get(changes))
         .with_state(bank)
         .route("/metrics", get(async move || metrics.render()))
+        .layer(middleware::from_fn_with_state(token, token::require))
 }
 
 async fn pay(

@@ -14,9 +14,8 @@ import socket
 import subprocess
 import sys
 import tempfile
-import urllib.request
 
-from nodes import get, running
+from nodes import get, open_url, running
 from support import EXAMPLE, until
 
 GROWS = "0+600x60"
@@ -90,7 +89,7 @@ def scrapes(program: str, dir: str) -> dict[str, dict[str, str]]:
         listen, admin, http = cluster.listen, cluster.admin, cluster.http
         assert get(f"http://{http[0]}/pay/ada/5", data=b"") == "5\n"
         # A payment made on one node must appear in another node's event stream.
-        with urllib.request.urlopen(f"http://{http[1]}/changes", timeout=10) as page:
+        with open_url(f"http://{http[1]}/changes") as page:
             assert page.readline() == b"event: all\n"
             get(f"http://{http[2]}/pay/ada/2", data=b"")
             while page.readline() != b"event: change\n":

@@ -8,16 +8,22 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
+from http.client import HTTPResponse
 
-from support import until
+from support import AUTHORIZATION, until, use_token
 
 # The nodes are on loopback, so no script that imports this module may use the environment's proxy.
 urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
 
 
+def open_url(url: str, data: bytes | None = None, seconds: int = 10) -> HTTPResponse:
+    response: HTTPResponse = urllib.request.urlopen(urllib.request.Request(url, data, AUTHORIZATION), timeout=seconds)
+    return response
+
+
 def get(url: str, data: bytes | None = None) -> str:
-    with urllib.request.urlopen(url, data=data, timeout=10) as answer:
-        return str(answer.read().decode())
+    with open_url(url, data) as answer:
+        return answer.read().decode()
 
 
 def ports(count: int) -> list[str]:
@@ -28,6 +34,13 @@ def ports(count: int) -> list[str]:
     return found
 
 
+def create_secret(path: str) -> str:
+    secret = secrets.token_hex(32)
+    with open(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600), "w") as file:
+        file.write(f"{secret}\n")
+    return secret
+
+
 class Cluster:
     """The nodes' addresses and processes."""
 
@@ -36,8 +49,10 @@ class Cluster:
         found = ports(9)
         self.listen, self.admin, self.http = found[:3], found[3:6], found[6:]
         self.secret = os.path.join(dir, "secret")
-        with open(os.open(self.secret, os.O_CREAT | os.O_WRONLY, 0o600), "w") as file:
-            file.write(secrets.token_hex(32))
+        create_secret(self.secret)
+        self.token_file = os.path.join(dir, "token")
+        self.token = create_secret(self.token_file)
+        use_token(self.token)
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
 
     def start(self, at: int) -> None:
@@ -51,6 +66,7 @@ class Cluster:
             "SIXBELLS_ADVERTISE": self.listen[at],
             "SIXBELLS_LOG": "warn,openraft=off",
             "HTTP": self.http[at],
+            "HTTP_TOKEN_FILE": self.token_file,
         }
         self.nodes[at] = subprocess.Popen([self.program], env=os.environ | settings, stdout=sys.stderr)
 

@@ -8,6 +8,7 @@ import json
 import os
 import resource
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
@@ -16,7 +17,7 @@ import urllib.error
 import urllib.request
 
 from nodes import Cluster, get, running
-from support import until
+from support import AUTHORIZATION, until
 
 
 def pay(
@@ -28,12 +29,39 @@ def pay(
     browser: dict[str, str] | None = None,
 ) -> tuple[int, str]:
     headers = {name: value for name, value in {"Idempotency-Key": key, "X-Customer": customer}.items() if value}
-    request = urllib.request.Request(f"http://{http}/pay/{account}/{amount}", data=b"", headers=headers | (browser or {}))
+    headers |= AUTHORIZATION | (browser or {})
+    request = urllib.request.Request(f"http://{http}/pay/{account}/{amount}", data=b"", headers=headers)
     try:
         with urllib.request.urlopen(request, timeout=20) as answer:
             return answer.status, answer.read().decode().strip()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode().strip()
+
+
+def check_every_path_needs_the_token(cluster: Cluster) -> None:
+    def status(path: str, headers: dict[str, str]) -> int:
+        data = b"" if path.startswith("/pay") else None
+        try:
+            with urllib.request.urlopen(urllib.request.Request(f"http://{cluster.http[0]}{path}", data, headers), timeout=20):
+                return 200
+        except urllib.error.HTTPError as error:
+            return error.code
+
+    for path in ["/pay/guest/1", "/balance/guest", "/", "/changes", "/metrics"]:
+        assert status(path, {}) == 401, path
+        for wrong in ["", cluster.token[:-1], cluster.token[:-1] + "x", cluster.token + "0"]:
+            assert status(path, {"Authorization": f"Bearer {wrong}"}) == 401, path
+            assert status(f"{path}?token={wrong}", {}) == 401, path
+        assert status(path, AUTHORIZATION) == 200, path
+        assert status(f"{path}?token={cluster.token}", {}) == 200, path
+    assert get(f"http://{cluster.http[0]}/balance/guest") == "2\n"
+
+
+def check_no_start_without_a_token(program: str, dir: str) -> None:
+    node = {"SIXBELLS_DATA_DIR": f"{dir}/alone", "SIXBELLS_NODE": "1", "SIXBELLS_PEERS": "1=127.0.0.1:0", "HTTP": "127.0.0.1:0"}
+    for token in [{}, {"HTTP_TOKEN_FILE": os.devnull}]:
+        refused = subprocess.run([program], env=node | token, capture_output=True, text=True, timeout=60, check=False)
+        assert refused.returncode == 1 and "HTTP_TOKEN_FILE" in refused.stdout + refused.stderr, refused
 
 
 def check_key_scoping(cluster: Cluster) -> None:
@@ -104,6 +132,8 @@ def check_payments_during_flood(cluster: Cluster) -> None:
 def main() -> None:
     program = os.path.abspath(sys.argv[1])
     with tempfile.TemporaryDirectory() as dir, running(program, dir) as cluster:
+        check_no_start_without_a_token(program, dir)
+        check_every_path_needs_the_token(cluster)
         check_key_scoping(cluster)
         check_foreign_page_cannot_pay(cluster)
         check_balance_overflow(cluster)

@@ -16,6 +16,12 @@ DEADLINE = 300
 
 T = TypeVar("T")
 failed_threads: list[BaseException] = []
+# The header that the bank's HTTP API requires, once `use_token` has been called.
+AUTHORIZATION: dict[str, str] = {}
+
+
+def use_token(token: str) -> None:
+    AUTHORIZATION["Authorization"] = f"Bearer {token.strip()}"
 
 
 def sh(script: str, seconds: int = DEADLINE) -> str:

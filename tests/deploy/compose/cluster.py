@@ -6,14 +6,13 @@ import os
 import subprocess
 import time
 import urllib.error
-import urllib.request
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import support
 from manual import Section
-from nodes import get
-from support import until
+from nodes import get, open_url
+from support import until, use_token
 
 NODES = ["bank-0", "bank-1", "bank-2"]
 ADMIN_PORT = dict(zip(NODES, [9001, 9002, 9003]))
@@ -88,7 +87,7 @@ def balances(node: str) -> dict[str, int]:
         except urllib.error.HTTPError as error:
             if error.code != 404:
                 raise
-        with urllib.request.urlopen(f"{url}/changes", timeout=60) as events:
+        with open_url(f"{url}/changes", seconds=60) as events:
             for line in events:
                 if line.startswith(b"data:"):
                     found.update(json.loads(line.removeprefix(b"data:")))
@@ -103,9 +102,10 @@ def start() -> None:
     (generate_secret,) = Section("Start a cluster", "deploy.md").blocks
     (up,) = Section("Docker Compose", "deploy.md").blocks
     sh(generate_secret)
-    secret = sh("sudo cat cluster.secret")
+    secrets = sh("sudo cat cluster.secret http.secret")
     sh(generate_secret)
-    assert sh("sudo cat cluster.secret") == secret, "repeating the command has replaced the secret"
+    assert sh("sudo cat cluster.secret http.secret") == secrets, "repeating the commands has replaced a secret"
+    use_token(sh("sudo cat http.secret"))
 
     sh(up, seconds=3600)
     wait_until_ready()

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from http.client import HTTPConnection, HTTPException
 
 from compose.cluster import HTTP_PORT, NODES, address, balances, wait_until_ready
-from support import DEADLINE, until
+from support import AUTHORIZATION, DEADLINE, until
 
 
 class Load:
@@ -49,7 +49,7 @@ class Load:
     def pay(self, account: str, rotation: Iterator[HTTPConnection]) -> bool:
         """Tries one node after another until the payment is acknowledged, or the load is stopped."""
         # The bank makes the customer part of the key, whose length is limited.
-        headers = {"Idempotency-Key": "1", "X-Customer": account.rstrip("x")}
+        headers = AUTHORIZATION | {"Idempotency-Key": "1", "X-Customer": account.rstrip("x")}
         while not self.stopped.is_set():
             connection = next(rotation)
             try:
@@ -71,12 +71,13 @@ class Load:
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
         # The engine's proxy for published ports would be the bottleneck.
         host = address(node)
+        headers = f"Host: bank\r\nAuthorization: {AUTHORIZATION['Authorization']}\r\nIdempotency-Key: 1\r\n"
         statuses: collections.Counter[int] = collections.Counter()
 
         async def pay(caller: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             for number in range(payments):
                 account = f"burst-{caller}-{number}"
-                writer.write(f"POST /pay/{account}/1 HTTP/1.1\r\nHost: bank\r\nIdempotency-Key: 1\r\n\r\n".encode())
+                writer.write(f"POST /pay/{account}/1 HTTP/1.1\r\n{headers}\r\n".encode())
                 status = int((await reader.readuntil(b"\r\n\r\n")).split()[1])
                 await reader.readline()
                 statuses[status] += 1

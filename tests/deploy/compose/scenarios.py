@@ -24,6 +24,7 @@ from compose.cluster import (
     succeeds,
 )
 from compose.load import Load, paying
+from manual import Section
 from nodes import get
 from support import until
 
@@ -40,6 +41,12 @@ def use_the_tools(load: Load) -> None:
     assert json.loads(sh(read))[account] == 1
     assert account in sh(list_commands)
     assert json.loads(sh(inspect_backup))["balances"][account] == 1
+
+
+def make_a_payment(load: Load) -> None:
+    (command,) = Section("Make a payment", "deploy.md").blocks
+    # `Load` expects every balance to be 1.
+    assert sh(command.replace("/ada/5", "/ada/1")) == "1\n"
 
 
 def upgrade(load: Load) -> None:
@@ -210,6 +217,7 @@ def form_while_a_name_does_not_resolve(load: Load) -> None:
 
 # Each scenario starts from the cluster that the previous one leaves.
 SCENARIOS = [
+    make_a_payment,
     use_the_tools,
     upgrade,
     kill_the_leader,

@@ -13,7 +13,7 @@ from pathlib import Path
 from urllib.error import HTTPError, URLError
 
 from k8s.control_plane import ControlPlane
-from support import background, sh, until
+from support import AUTHORIZATION, background, sh, until
 
 CLIENTS = 2
 PAUSE = 0.1
@@ -25,7 +25,7 @@ def request(api: ControlPlane, method: str, path: str) -> int:
     if not addresses:
         raise URLError("no pod is ready")
     url = f"http://{addresses[next(numbers) % len(addresses)]}:8080{path}"
-    with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=30) as response:
+    with urllib.request.urlopen(urllib.request.Request(url, headers=AUTHORIZATION, method=method), timeout=30) as response:
         return int(response.read())
 
 

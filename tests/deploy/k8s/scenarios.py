@@ -16,7 +16,7 @@ from k8s.kubectl import run
 from k8s.kubelet import Kubelet, PodWorker
 from k8s.load import Load, request
 from manual import Section
-from support import until
+from support import until, use_token
 
 MANIFEST = Path("kubernetes.yaml")
 # Longer than a rollout waits between two pods.
@@ -31,6 +31,7 @@ class Bank:
         self.api = api
         self.kubelet = Kubelet(api)
         run(Section("Start a cluster", "deploy.md").blocks[0])
+        use_token(Path("http.secret").read_text())
         run(Section("Kubernetes", "deploy.md").blocks[0])
         self.load = Load(api, "first")
         self.settle()
