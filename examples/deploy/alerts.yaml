@@ -35,8 +35,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A new cluster has failed to form.
-          description: Cluster {{ $labels.job }} has never elected a leader. Check that all founders are running and have the same `peers`.
+          summary: The nodes are empty, and have not formed a cluster.
+          description: Cluster {{ $labels.job }} has no data. If it ever had any, mount the volumes or restore a backup. Otherwise, check that all founders are running and have the same `peers`, and run `sixbells init`.
           runbook: docs/runbook.md#peers-differ
 
       - alert: SixbellsWritesFail

@@ -8,7 +8,8 @@ metadata:
   labels: { app: bank }
 spec:
   clusterIP: None # Gives each pod its DNS name in SIXBELLS_REPLICAS, such as bank-0.bank.
-  # Nodes become ready only after electing a leader, so they must find each other before that.
+  # Nodes become ready only after electing a leader, so their peers and `sixbells init` must find
+  # them before that.
   publishNotReadyAddresses: true
   selector: { app: bank }
   ports:
@@ -37,7 +38,7 @@ spec:
     matchLabels: { app: bank }
 ---
 apiVersion: v1
-# Variables that a pod reads whenever it starts, such as SIXBELLS_BOOTSTRAP. Unlike `kubectl set env`,
+# Variables that a pod reads whenever it starts, such as SIXBELLS_RECOVER. Unlike `kubectl set env`,
 # a change here starts no rollout. `kubectl apply` preserves the keys that you patch in.
 kind: ConfigMap
 metadata:

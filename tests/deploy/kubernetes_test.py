@@ -46,7 +46,8 @@ def run_scenarios(names: list[str]) -> None:
 
 def run_in_namespaces(build: Path, names: list[str]) -> None:
     os.umask(0o022)
-    work = Path(tempfile.mkdtemp(prefix="sixbells-kubernetes-"))
+    # The nodes refuse a data directory on tmpfs, which /tmp often is.
+    work = Path(tempfile.mkdtemp(prefix="sixbells-kubernetes-", dir="/var/tmp"))
     for name in ["containers", "etc", "images/bank", "logs"]:
         (work / name).mkdir(parents=True)
     shutil.copy(build / "examples/deploy", work / "images/bank/bank")

@@ -98,16 +98,28 @@ def balances(node: str) -> dict[str, int]:
     return found
 
 
+def init() -> None:
+    """Forms a cluster from running nodes, which must not have done so by themselves."""
+    _up, command = Section("Docker Compose", "deploy.md").blocks
+    probes = [f"curl -fs http://127.0.0.1:{port}/readyz" for port in ADMIN_PORT.values()]
+    assert not any(map(succeeds, probes)), "the cluster has formed without `init`"
+    sh(command)
+    assert not succeeds(command), "`init` has succeeded on an existing cluster"
+
+
 def start() -> None:
     (generate_secret,) = Section("Start a cluster", "deploy.md").blocks
-    (up,) = Section("Docker Compose", "deploy.md").blocks
+    up, _init = Section("Docker Compose", "deploy.md").blocks
     sh(generate_secret)
     secrets = sh("sudo cat cluster.secret http.secret")
     sh(generate_secret)
     assert sh("sudo cat cluster.secret http.secret") == secrets, "repeating the commands has replaced a secret"
     use_token(sh("sudo cat http.secret"))
 
+    is_first_start = not succeeds("docker volume inspect bank_bank-0")
     sh(up, seconds=3600)
+    if is_first_start:
+        init()
     wait_until_ready()
 
     for node in NODES:

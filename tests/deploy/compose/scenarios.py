@@ -15,6 +15,7 @@ from compose.cluster import (
     assert_voters,
     balances,
     container,
+    init,
     leader,
     procedure,
     sh,
@@ -212,6 +213,7 @@ def form_while_a_name_does_not_resolve(load: Load) -> None:
     start_without_bank_2()
     load.written_off.update(load.acknowledged[:])
     sh("docker compose up -d --wait")
+    init()
     assert_voters(1, 2, 3)
 
 

@@ -95,7 +95,7 @@ class PodWorker:
         self.sandbox = sandbox
         self.log = Path("logs", f"{self.name}.{self.sandbox.netns}")
         self.failures = 0
-        self.reported: tuple[str, bool] | None = None
+        self.reported: tuple[str, bool, bool] | None = None
 
     def run(self) -> None:
         self.report("Pending")
@@ -149,7 +149,7 @@ class PodWorker:
                 self.terminate(container, script, process)
                 break
             if container in self.pod["spec"]["containers"]:
-                self.report("Running", probes.is_ready)
+                self.report("Running", probes.is_ready, probes.has_started)
             self.sandbox.refresh_volumes()
             time.sleep(TICK)
 
@@ -179,13 +179,14 @@ class PodWorker:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(max(seconds_left(), GRACE_MIN))
 
-    def report(self, phase: str, ready: bool = False) -> None:
-        if self.reported == (phase, ready):
+    def report(self, phase: str, ready: bool = False, started: bool = False) -> None:
+        if self.reported == (phase, ready, started):
             return
-        self.reported = (phase, ready)
+        self.reported = (phase, ready, started)
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": now}
-        status = {"phase": phase, "podIP": self.sandbox.address, "conditions": [condition]}
+        containers = [{"name": each["name"], "ready": ready, "started": started} for each in self.pod["spec"]["containers"]]
+        status = {"phase": phase, "podIP": self.sandbox.address, "conditions": [condition], "containerStatuses": containers}
         self.kubelet.update(self.pod, "PATCH", "/status", {"metadata": identity(self.pod), "status": status})
 
 
@@ -196,6 +197,7 @@ class Probes:
         self.address = address
         self.container = container
         self.is_ready = "readinessProbe" not in container
+        self.has_started = False
         self.has_failed = False
         self.stopped = threading.Event()
         background(self.run)
@@ -204,6 +206,7 @@ class Probes:
         if not next(self.verdicts("startupProbe"), True):
             self.has_failed = True
             return
+        self.has_started = True
         background(self.readiness_loop)
         self.has_failed = not all(self.verdicts("livenessProbe"))
 

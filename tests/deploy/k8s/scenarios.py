@@ -32,7 +32,12 @@ class Bank:
         self.kubelet = Kubelet(api)
         run(Section("Start a cluster", "deploy.md").blocks[0])
         use_token(Path("http.secret").read_text())
-        run(Section("Kubernetes", "deploy.md").blocks[0])
+        apply, init = Section("Kubernetes", "deploy.md").blocks
+        run(apply)
+        # `init` and the founders must reach the pods through the Service before they are ready.
+        until("the pods have names", lambda: [service for service, _ in api.endpoints()] == ["bank"] * 3)
+        run(init)
+        assert run("kubectl exec bank-0 -- sixbells init >&2 || echo refused") == "refused\n"
         self.load = Load(api, "first")
         self.settle()
         assert self.voters() == {1, 2, 3}
@@ -46,7 +51,7 @@ class Bank:
         return self.pod(old.name)
 
     def is_ready(self, name: str) -> bool:
-        return self.pod(name).reported == ("Running", True) and not self.pod(name).is_deleted()
+        return self.pod(name).reported == ("Running", True, True) and not self.pod(name).is_deleted()
 
     def status(self, name: str) -> Object:
         with urllib.request.urlopen(f"http://{self.pod(name).sandbox.address}:9001/status", timeout=30) as response:
