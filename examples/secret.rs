@@ -1,8 +1,8 @@
 //! Generates a cluster secret, or derives a client credential from one. See docs/security.md.
 //!
 //! ```sh
-//! cargo run --features tls --example secret                          # a new secret
-//! cargo run --features tls --example secret -- read cluster.secret   # a read-only credential
+//! cargo run --example secret                          # a new secret
+//! cargo run --example secret -- read cluster.secret   # a read-only credential
 //! ```
 //!
 //! The access levels are `read`, `write` and `administer`.

@@ -20,7 +20,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     touch target/checksums && mv target/checksums /tmp/previous \
     && find . -path ./target -prune -o -type f -exec sha256sum {} + > /tmp/checksums \
     && grep -vxFf /tmp/previous /tmp/checksums | cut -d ' ' -f 3- | xargs -r -d '\n' touch \
-    && cargo build --release --locked -p sixbells-examples --features tls --example deploy \
+    && cargo build --release --locked -p sixbells-examples --example deploy \
     && cp target/release/examples/deploy /bank \
     && cargo build --release --locked --manifest-path cli/Cargo.toml --target-dir target/cli \
     && cp target/cli/release/sixbells /sixbells \

@@ -41,7 +41,7 @@ tests=../../tests/deploy
 program=${1:-${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy}
 if has cargo && has python3; then
   # `--workspace` reuses the artifacts of `cargo build --workspace --examples`.
-  [ $# != 0 ] || check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
+  [ $# != 0 ] || check 'the example' cargo build --quiet --workspace --example deploy
   check 'payments: the token, idempotency keys, overflow and a connection flood' python3 "$tests/payments_test.py" "$program"
 else
   skipped 'payments' 'cargo or python3'

@@ -37,7 +37,7 @@ use std::{env, io::IsTerminal, process::ExitCode, time::Duration};
 use anyhow::Context;
 use futures_util::StreamExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use sixbells::{Builder, Config, Handle, Lead};
+use sixbells::{Builder, Handle, Lead};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
@@ -50,10 +50,6 @@ use self::{
     log_writer::LogWriter,
     token::Token,
 };
-
-/// Three hours of log at 100 writes per second: one since the last backup, and two in which to
-/// notice a mistake and undo it. See `docs/recovery.md`.
-const LOG_KEEP_ENTRIES: u64 = 1_100_000;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -75,8 +71,7 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
     // Install the recorder before starting the node, so that it receives the node's metrics.
     let metrics = PrometheusBuilder::new().install_recorder()?;
 
-    let config = Config { log_keep_entries: LOG_KEEP_ENTRIES, ..Config::default() };
-    let builder = Builder::<Bank>::from_env()?.config(config);
+    let builder = Builder::<Bank>::from_env()?;
     let token_file = env_var("HTTP_TOKEN_FILE")?.context(
         "HTTP_TOKEN_FILE is not set; set it to a file with the output of `openssl rand -hex 32`",
     )?;
