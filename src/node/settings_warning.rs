@@ -48,18 +48,6 @@ impl NodeSetup {
         }
     }
 
-    /// This is only logged, because the default must stay off for existing programs, and their alerts
-    /// would fire forever.
-    pub(super) fn warn_if_catch_panics_is_unset(&self) {
-        if self.catches_panics.is_none() && self.data_dir.is_some() {
-            tracing::warn!(
-                "`catch_panics` (SIXBELLS_CATCH_PANICS) is not set, so a panic or an endless loop in \
-                 a command or timer stops every node. Turn it on, or turn it off explicitly to hide \
-                 this message; see docs/service.md#panics"
-            );
-        }
-    }
-
     fn ignored_settings(&self) -> Option<String> {
         let settings = [
             ("`admin`", self.admin_addr.is_some()),

@@ -132,7 +132,6 @@ impl NodeSetup {
     pub(crate) fn spawn_strong(self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         metric::on_node_start();
         let span = self.shard_span(&machine).within_current();
-        span.in_scope(|| self.warn_if_catch_panics_is_unset());
         let start = if self.replica.is_some() {
             self.spawn_replica(machine)
         } else {
@@ -301,7 +300,7 @@ impl NodeSetup {
             seeds,
             replica: self.replica,
             may_bootstrap: self.may_bootstrap.unwrap_or(self.is_local),
-            catches_panics: self.catches_panics.unwrap_or(false),
+            catches_panics: self.catches_panics.unwrap_or(true),
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
             replay: self.replay,

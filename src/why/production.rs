@@ -22,7 +22,6 @@ const LOG_REACH_SECS_MIN: u64 = 2 * 60 * 60;
 pub(super) fn check(why: &Why) -> Vec<Finding> {
     let newest = why.reports.iter().max_by_key(|report| report.status.applied);
     let voters = newest.map(|report| &report.status.voters).filter(|voters| !voters.is_empty());
-    let is_voter = |report: &Report| voters.is_some_and(|it| it.contains_key(&report.status.id));
 
     let tls = |is_unmet: fn(&TlsStatus) -> bool| {
         let unmet = why.tls_statuses().filter(|(_, tls)| tls.as_ref().is_some_and(is_unmet));
@@ -31,7 +30,7 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
     let reports = |is_unmet: &dyn Fn(&Report) -> bool| {
         why.reports.iter().filter(|it| is_unmet(it)).map(|it| it.status.id).collect()
     };
-    let settings: [(Vec<NodeId>, &str, &str); 4] = [
+    let settings: [(Vec<NodeId>, &str, &str); 3] = [
         (
             tls(|tls| tls.accepts_plaintext),
             "Anyone who can connect can read and write all data, because TLS is off or optional on",
@@ -49,12 +48,6 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
             "If the disks were lost, an empty cluster would form, because a bootstrap is allowed on",
             "Remove `bootstrap(true)` (SIXBELLS_BOOTSTRAP), and restart the nodes one at a time. A \
              node on loopback, or with an older sixbells build, needs SIXBELLS_BOOTSTRAP=false.",
-        ),
-        (
-            reports(&|report| report.catches_panics == Some(false) && is_voter(report)),
-            "One command that panics can stop every node, because `catch_panics` is off on",
-            "Check its costs in docs/service.md#panics. Then set SIXBELLS_CATCH_PANICS=true, and \
-             restart the nodes one at a time.",
         ),
     ];
 
@@ -144,9 +137,7 @@ fn unknown_items(why: &Why) -> Option<Finding> {
         unknown.entry(node).or_default().push("TLS");
     }
     for report in why.reports.iter().filter(|report| report.may_bootstrap.is_none()) {
-        let items = unknown.entry(report.status.id).or_default();
-        items.extend(["bootstrap", "log"]);
-        items.extend(report.catches_panics.is_none().then_some("`catch_panics`"));
+        unknown.entry(report.status.id).or_default().extend(["bootstrap", "log"]);
     }
     for node in why.silent.keys() {
         unknown.entry(*node).or_default().push("any");
@@ -186,7 +177,6 @@ mod tests {
         let reports = healthy().into_iter().map(|report| Report {
             tls: Some(with_certificates()),
             may_bootstrap: Some(false),
-            catches_panics: Some(true),
             log_reach: Some(LogReach {
                 seconds: 7_200,
                 is_limited_by_bytes: true,
@@ -236,7 +226,6 @@ mod tests {
             report.tls = Some(TlsStatus { admits_ungranted: true, ..with_certificates() });
         });
         assert_unmet("is allowed on node 2.", |it| it.may_bootstrap = Some(it.status.id == 2));
-        assert_unmet("`catch_panics` is off", |report| report.catches_panics = Some(false));
         assert_unmet("119 min, limited by `log_keep_bytes`", |report| {
             report.log_reach = Some(LogReach {
                 seconds: 7_199,

@@ -8,17 +8,16 @@ async fn only_the_flag_reports_the_checklist() {
     let addr = cluster.addrs[&1].clone();
     assert_exit(sixbells(&["why", "--at", &addr]), 0);
 
-    let items = ["bootstrap is allowed", "`catch_panics` is off"];
     let unmet = assert_exit(sixbells(&["why", "--production", "--at", &addr]), 1);
-    for item in ["voters", "separate hosts", "TLS is off"].iter().chain(&items) {
+    for item in ["voters", "separate hosts", "TLS is off", "bootstrap is allowed"] {
         assert!(unmet.contains(item), "{item}: {unmet}");
     }
 
     cluster.nodes.remove(&1).unwrap().shutdown().await;
-    let node = cluster.builder(1).bootstrap(false).catch_panics(true).start().await.unwrap();
+    let node = cluster.builder(1).bootstrap(false).start().await.unwrap();
     eventually(async || node.ready().is_ok()).await;
     let unmet = assert_exit(sixbells(&["why", "--production", "--at", &addr]), 1);
-    assert!(items.iter().all(|item| !unmet.contains(item)), "{unmet}");
+    assert!(!unmet.contains("bootstrap is allowed"), "{unmet}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
