@@ -24,7 +24,7 @@ def call(nodes: list[str], method: str, **arguments: object) -> Any:
             response = connection.getresponse()
             if response.status == 200:
                 return json.load(response)
-            if response.status == 204:
+            if response.status == 409:
                 # No turn came, so nothing was sent. Keep the key, in case an earlier attempt still arrives.
                 deadline = time.monotonic() + RETRY_SECS
                 continue

@@ -19,11 +19,7 @@ const WAIT: &str = "Waits for the command's turn, but at most this long, as in `
     then runs even if its turn has not come. Cannot be combined with `turn`.";
 
 const TURN: &str = "Waits for the command's turn, but at most this long, as in `30s`. If its turn \
-    has not come, the command does not run, and the status is 204. Cannot be combined with `wait`.";
-
-const TURN_WITHOUT_RESULT: &str = "Use `wait` instead. If the turn does not come in time, the \
-    command does not run, and the status is 204. This method has no result, so a generated client \
-    may return the same value as if the command had run.";
+    has not come, the command does not run, and the status is 409. Cannot be combined with `wait`.";
 
 const NO_TURN: &str = "The limit in `turn` has passed, and this attempt did not run. To keep \
     waiting, resend the command with the same key.";
@@ -45,11 +41,10 @@ pub(super) fn document<S: StateMachine>(api: &Api<S>) -> Value {
             let method = commands.method(served.variant);
             let mut command = operation(&mut components, name, method, served.note(S::__COMMANDS));
             command["tags"] = json!(["commands"]);
-            let (result, _) = components.outcomes(method);
-            command["parameters"] = command_parameters(served.can_wait(), &result);
+            command["parameters"] = command_parameters(served.can_wait());
             command["requestBody"] = request_body(&mut components, method);
             if served.can_wait() {
-                command["responses"]["204"] = json!({ "description": NO_TURN });
+                command["responses"]["409"] = json_content(NO_TURN, &api_failure(&mut components));
             }
             paths.insert(format!("/{name}"), json!({ "post": command }));
             continue;
@@ -86,14 +81,7 @@ fn operation(
     method: Method<'_>,
     note: Option<(&str, bool)>,
 ) -> Value {
-    let failure = components.define(ComponentId::ApiFailure, |_| {
-        let properties = json!({
-            "code": { "type": "string" },
-            "message": { "type": "string" },
-            "applied": { "type": ["boolean", "null"], "description": APPLIED },
-        });
-        json!({ "type": "object", "properties": properties, "required": ["code", "message", "applied"] })
-    });
+    let failure = api_failure(components);
     let (result, error) = components.outcomes(method);
     let mut responses = json!({
         "200": json_content("The method's result.", &result),
@@ -118,8 +106,19 @@ fn operation(
     json!({ "operationId": name, "description": docs.join("\n"), "responses": responses })
 }
 
-/// `result` is the schema of the method's result.
-fn command_parameters(can_wait: bool, result: &Value) -> Value {
+/// Describes the body of every failure but a method's own error.
+fn api_failure(components: &mut Components) -> Value {
+    components.define(ComponentId::ApiFailure, |_| {
+        let properties = json!({
+            "code": { "type": "string" },
+            "message": { "type": "string" },
+            "applied": { "type": ["boolean", "null"], "description": APPLIED },
+        });
+        json!({ "type": "object", "properties": properties, "required": ["code", "message", "applied"] })
+    })
+}
+
+fn command_parameters(can_wait: bool) -> Value {
     let text = json!({ "type": "string", "minLength": 1 });
     let key =
         json!({ "name": "Idempotency-Key", "in": "header", "description": KEY, "schema": text });
@@ -128,11 +127,7 @@ fn command_parameters(can_wait: bool, result: &Value) -> Value {
     }
     let limit = json!({ "type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h)$" });
     let wait = json!({ "name": "wait", "in": "query", "description": WAIT, "schema": limit });
-    let mut turn = json!({ "name": "turn", "in": "query", "description": TURN, "schema": limit });
-    if result["type"] == "null" {
-        turn["description"] = json!(TURN_WITHOUT_RESULT);
-        turn["deprecated"] = json!(true);
-    }
+    let turn = json!({ "name": "turn", "in": "query", "description": TURN, "schema": limit });
     json!([key, wait, turn])
 }
 

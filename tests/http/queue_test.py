@@ -126,7 +126,7 @@ def sigterm_ends_a_replica_that_waits_for_its_peers() -> None:
     assert node.wait(30) == 0
 
 
-def a_worker_keeps_waiting_after_a_204() -> None:
+def a_worker_keeps_waiting_after_a_409() -> None:
     wait_until_ready()
     lease = {"secs": 300, "nanos": 0}
     with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -135,12 +135,12 @@ def a_worker_keeps_waiting_after_a_204() -> None:
             # This longer wait outlasts the worker's first one.
             with contextlib.closing(http.client.HTTPConnection(HTTP[0], timeout=30)) as connection:
                 connection.request("POST", "/api/take?turn=2s", json.dumps({"lease": lease}))
-                assert connection.getresponse().status == 204
+                assert connection.getresponse().status == 409
         finally:
             job = call("put", work="late")
         assert waiter.result() == {"id": job, "attempt": 1, "work": "late"}
     assert call("finish", id=job, attempt=1)
-    print("a worker kept waiting after a 204")
+    print("a worker kept waiting after a 409")
 
 
 def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kills: int) -> None:
@@ -220,18 +220,18 @@ def a_generated_client_survives_the_leader(nodes: "list[subprocess.Popen[bytes]]
     response = importlib.import_module("queue_client.api.queries.peek").sync_detailed(client=client)
     assert (response.status_code, response.parsed) == (200, None)
 
-    # The queue is empty, so the manual's helper gets a 204, and must resend until a job arrives.
+    # The queue is empty, so the manual's helper gets a 409, and must resend until a job arrives.
     statuses: list[int] = []
 
-    def put_after_204(response: Any) -> None:
+    def put_after_409(response: Any) -> None:
         statuses.append(response.status_code)
-        if statuses == [204]:
+        if statuses == [409]:
             manual["write"]([client], manual["put"], manual["PutBody"](work="late"))
 
-    waiter = manual["Client"](f"http://{HTTP[0]}/api", httpx_args={"event_hooks": {"response": [put_after_204]}})
+    waiter = manual["Client"](f"http://{HTTP[0]}/api", httpx_args={"event_hooks": {"response": [put_after_409]}})
     body = manual["TakeBody"](lease=manual["Duration"](secs=300, nanos=0))
     job = manual["write"]([waiter], manual["take"], body, turn="1s")
-    assert statuses[0] == 204 and job.work == "late", statuses
+    assert statuses[0] == 409 and job.work == "late", statuses
     assert manual["write"]([client], manual["finish"], manual["FinishBody"](id=job.id, attempt=job.attempt))
     print(f"a generated client ran {len(jobs)} jobs across a leader kill")
 
@@ -326,7 +326,7 @@ with cleanup:
     cluster = [start(node) for node in range(3)]
     if NGINX:
         start_nginx()
-    a_worker_keeps_waiting_after_a_204()
+    a_worker_keeps_waiting_after_a_409()
     no_job_is_claimed_twice_or_lost(cluster, int(KILLS))
     if TOOLS:
         a_generated_client_survives_the_leader(cluster)

@@ -397,11 +397,13 @@ async fn openapi_offers_turn_wherever_it_offers_wait() {
     let waiting = &paths["/set_value"]["post"];
     let names = waiting["parameters"].as_array().unwrap().iter().map(|each| &each["name"]);
     assert_eq!(Vec::from_iter(names), ["Idempotency-Key", "wait", "turn"]);
-    assert!(waiting["responses"]["204"].as_object().unwrap().keys().eq(["description"]));
+    assert_eq!(waiting["parameters"][2].get("deprecated"), None);
+    let no_turn = &waiting["responses"]["409"]["content"]["application/json"]["schema"];
+    assert_eq!(no_turn["$ref"], "#/components/schemas/ApiFailure");
 
     let plain = &paths["/clear"]["post"];
     assert_eq!(plain["parameters"].get(1), None);
-    assert_eq!(plain["responses"].get("204"), None);
+    assert_eq!(plain["responses"].get("409"), None);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -414,33 +416,17 @@ impl Slot {
         self.0 = true;
     }
 
-    #[waits_for(is_free)]
-    pub(crate) fn try_fill(&mut self) -> Result<(), String> {
-        if self.swap() { Err("full".into()) } else { Ok(()) }
-    }
-
-    #[waits_for(is_free)]
-    pub(crate) fn swap(&mut self) -> bool {
-        std::mem::replace(&mut self.0, true)
-    }
-
     pub(crate) fn is_free(&self) -> bool {
         !self.0
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn openapi_deprecates_turn_where_no_turn_looks_like_success() {
-    let node = Node::<Slot>::in_memory().await.unwrap();
-    let api = Api::new(node.handle(), ["fill", "try_fill", "swap"]).unwrap();
-    let paths = &get_json(&api, "/openapi.json").await["paths"];
-
-    for (path, is_deprecated) in [("/fill", true), ("/try_fill", true), ("/swap", false)] {
-        let parameters = &paths[path]["post"]["parameters"];
-        assert_eq!(parameters[1].get("deprecated"), None);
-        assert_eq!(parameters[2]["deprecated"] == true, is_deprecated, "{path}");
-        assert_eq!(parameters[2].to_string().contains("Use `wait`"), is_deprecated, "{path}");
-    }
+async fn a_command_that_gets_no_turn_does_not_look_like_a_success() {
+    let cluster = MemoryCluster::<Slot>::start().await.unwrap();
+    let api = Api::new(cluster.node(cluster.leader().await.unwrap()).handle(), ["fill"]).unwrap();
+    assert_eq!(send(&api, "POST /fill?turn=2s", "").await, ok("null"));
+    assert_fails(&send(&api, "POST /fill?turn=2s", "").await, 409, Some(false), "no-turn");
 }
 
 #[tokio::test(start_paused = true)]
