@@ -146,7 +146,7 @@ async fn handle_finish(
 ///
 /// After a restore, IDs exceed 2^53. Both send those as strings, because JavaScript would round them.
 fn routes(node: &Node<Queue>) -> anyhow::Result<Router> {
-    let api = Api::new(node.handle(), ["put", "take", "finish", "peek"])?.quote_unsafe_integers();
+    let api = Api::new(node.handle(), ["put", "take", "finish", "peek"])?;
     Ok(Router::new()
         .nest_service("/api", api)
         .route("/put/{work}", post(handle_put))

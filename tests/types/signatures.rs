@@ -99,10 +99,10 @@ async fn openapi_follows_the_quoting_of_integers() {
         let schema = "/paths/~1place/post/responses/200/content/application~1json/schema";
         get(&api, "/openapi.json").await.pointer(schema).unwrap().clone()
     };
-    let number = result(api.clone()).await;
+    let number = result(api.clone().never_quote_integers()).await;
     let quoted = result(api.clone().quote_large_integers()).await;
     assert_eq!((&number["type"], &quoted["type"]), (&json!("integer"), &json!("string")));
-    assert_eq!(result(api.quote_unsafe_integers()).await, json!({ "anyOf": [number, quoted] }));
+    assert_eq!(result(api).await, json!({ "anyOf": [number, quoted] }));
 }
 
 #[tokio::test(start_paused = true)]

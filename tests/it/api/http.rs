@@ -223,6 +223,8 @@ async fn an_alias_of_a_method_gives_the_same_results() {
 #[tokio::test(start_paused = true)]
 async fn a_query_string_rounds_no_opaque_number() {
     let (_cluster, api) = start().await;
+    // Otherwise, the result would not show whether an integer had arrived as a string.
+    let api = api.never_quote_integers();
     for (value, json) in [
         ("18446744073709551615", "[18446744073709551615]"),
         ("-9007199254740993", "[-9007199254740993]"),
@@ -351,7 +353,7 @@ async fn openapi_gives_a_128_bit_integer_the_widest_format() {
     let (_cluster, api) = start().await;
     let document = get_json(&api, "/openapi.json").await;
     let by_id = &document["components"]["schemas"]["Numbers"]["properties"]["by_id"];
-    assert_eq!(by_id["additionalProperties"]["format"], "int64");
+    assert_eq!(by_id["additionalProperties"]["anyOf"][0]["format"], "int64");
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,7 +386,7 @@ async fn openapi_names_a_generic_type_after_its_arguments() {
 
     assert!(before.as_object().unwrap().keys().eq(["ApiFailure", "PageOfOptionString"]));
     assert_eq!(after["PageOfOptionString"], before["PageOfOptionString"]);
-    assert_eq!(after["PageOfId"]["properties"]["items"]["items"]["type"], "integer");
+    assert_eq!(after["PageOfId"]["properties"]["items"]["items"]["anyOf"][0]["type"], "integer");
     assert_eq!(after["ChangeOfId"]["required"], json!(["type"]));
 }
 
@@ -597,6 +599,7 @@ async fn a_foreign_page_cannot_write() {
 #[tokio::test(start_paused = true)]
 async fn large_integers_are_exact_in_both_forms() {
     let (_cluster, api) = start().await;
+    let api = api.never_quote_integers();
     let quoting = api.clone().quote_large_integers();
     let echo = async |api, numbers: &str| {
         send(api, "POST /echo", &format!(r#"{{"numbers":{numbers}}}"#)).await
@@ -614,9 +617,8 @@ async fn large_integers_are_exact_in_both_forms() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_unsafe_integers_need_quotes() {
+async fn only_unsafe_integers_are_quoted_by_default() {
     let (_cluster, api) = start().await;
-    let api = api.quote_unsafe_integers();
     let safe = r#"{"replicas":3},9007199254740991,-9007199254740991"#;
     let body = format!(r#"{{"copies":1,"value":[{safe},9007199254740992,-9007199254740992]}}"#);
     let quoted = format!(r#"[[{safe},"9007199254740992","-9007199254740992"]]"#);

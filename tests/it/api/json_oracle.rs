@@ -301,7 +301,7 @@ async fn arguments_and_results_agree_with_serde_json() {
     let cluster = TcpCluster::<Echo>::new(1);
     let node = cluster.builder(1).start().await.unwrap();
     EchoHandle::from(node.handle()).touch().await.unwrap();
-    let api = Api::new(node.handle(), ["echo"]).unwrap();
+    let api = Api::new(node.handle(), ["echo"]).unwrap().never_quote_integers();
     let client =
         JsonClient::connect(&AdminClient::connect(&cluster.addrs, "").unwrap()).await.unwrap();
     let converters = [
