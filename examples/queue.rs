@@ -163,7 +163,7 @@ async fn serve_http(node: &Node<Queue>, addr: &str) -> anyhow::Result<()> {
 async fn main() -> anyhow::Result<()> {
     let addr = std::env::var("HTTP").unwrap_or_else(|_| "127.0.0.1:8031".into());
     if std::env::var_os("SIXBELLS_DATA_DIR").is_some() {
-        let node = Builder::from_env()?.catch_panics(true);
+        let node = Builder::from_env()?;
         return node.serve(async |node| serve_http(&node, &addr).await).await;
     }
 

@@ -7,8 +7,6 @@ x-environment: &environment
   SIXBELLS_CLUSTER: ${BANK_CLUSTER:-}
   # Each node finds its entry by its host name.
   SIXBELLS_REPLICAS: &replicas bank-0:7001,bank-1:7001,bank-2:7001
-  # A panic fails only its command.
-  SIXBELLS_CATCH_PANICS: "true"
   # Listen on all interfaces, because published ports do not reach the container's loopback.
   SIXBELLS_ADMIN: 0.0.0.0:9001
   HTTP: 0.0.0.0:8080

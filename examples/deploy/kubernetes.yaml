@@ -127,9 +127,6 @@ spec:
             # One entry per pod. Change the list only at its end.
             - name: SIXBELLS_REPLICAS
               value: bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
-            # A panic fails only its command.
-            - name: SIXBELLS_CATCH_PANICS
-              value: "true"
             # Probes and Prometheus cannot reach the pod's loopback. This port has no authentication, so
             # restrict access with network-policy.yaml.
             - name: SIXBELLS_ADMIN

@@ -61,7 +61,9 @@ def upgrade(load: Load) -> None:
 
     # A panic that the leader catches needs no skip.
     template = source.with_name("compose.yaml")
-    template.write_text(template.read_text().replace('CATCH_PANICS: "true"', 'CATCH_PANICS: "false"'))
+    before, anchor, after = template.read_text().partition("&environment\n")
+    assert anchor, "compose.yaml has changed; update the injected setting"
+    template.write_text(f'{before}{anchor}  SIXBELLS_CATCH_PANICS: "false"\n{after}')
 
     def programs() -> set[str]:
         return {sh(f"docker compose exec {node} sha256sum /usr/local/bin/bank") for node in NODES}

@@ -108,7 +108,7 @@ const METHODS: [&str; 6] = ["add", "invert", "note_count", "echo", "document", "
 const NOTE: &str = r#"{"text":"7 up"}"#;
 
 async fn start() -> (MemoryCluster<Notes>, Api<Notes>) {
-    let cluster = MemoryCluster::start_with(|node| node.catch_panics(true)).await.unwrap();
+    let cluster = MemoryCluster::start().await.unwrap();
     let api = Api::new(cluster.node(cluster.leader().await.unwrap()).handle(), METHODS).unwrap();
     (cluster, api)
 }
@@ -474,7 +474,9 @@ async fn a_panic_or_a_lossy_result_is_a_server_error() {
     );
     assert_fails(&send(&api, "POST /invert", r#"{"x":0}"#).await, 500, Some(true), "infinity");
 
-    let unprotected = Node::<Notes>::in_memory().await.unwrap();
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<Notes>(1).catch_panics(false);
+    let unprotected = builder.start_on(hosts.environment(1)).await.unwrap();
     let api = Api::new(unprotected.handle(), METHODS).unwrap();
     let in_flight = send(&api, "POST /add", secret).await;
     assert_fails(&in_flight, 504, None, "stopped");
