@@ -16,6 +16,7 @@
 //! - A caller learns of a verdict only once the entry commits in the copy's term, so a deposed
 //!   leader's verdict never counts. A command that a slow trial has skipped has no verdict, and its
 //!   caller may be told so at once.
+//! - An entry whose trial was inconclusive is never logged.
 //! - An entry that has lost its timestamp holds no command that reads the time. Only a trial can
 //!   show that, so such a command is never logged untried.
 
@@ -170,7 +171,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
                     let prediction = self.on_passed(copy, *time);
                     return Ok(Some(TriedEntry { prediction, placement }));
                 }
-                Step::AppendUntried => break,
+                Step::Reject => return Err(inconclusive_error()),
                 Step::Discard(verdict) => {
                     drop(placement);
                     drop(R::blocking(move || drop(verdict)).await);
@@ -519,6 +520,12 @@ impl<'a, R: Runtime> Trial<'a, R> {
 
 fn due_error() -> Error {
     Error::Unavailable("`due` panics or hangs on the leader's copy of the state".into())
+}
+
+fn inconclusive_error() -> Error {
+    let text = "the leader could not try this write, because it is shutting down or cannot decode a \
+                command in the same log entry. Retry it";
+    Error::Unavailable(text.into())
 }
 
 async fn copy_state<R: Runtime>(ctx: &NodeContext<R>) -> Option<StateCopy<R>> {

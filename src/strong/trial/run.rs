@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 
 use super::{
     state_copy::{Culprit, Fault, StateCopy, Verdict},
-    stuck_trials::{Call, StuckTrial, StuckTrials},
+    stuck_trials::{Call, Ending, StuckTrial, StuckTrials},
 };
 use crate::{
     command::{
@@ -110,9 +110,12 @@ async fn wait_for_end<R: Runtime>(
     started: R::Instant,
     thread: BoxFuture<'static, Verdict<R>>,
 ) {
-    let verdict = thread.await;
-    let has_returned = matches!(verdict, Verdict::Passed(_));
-    stuck_trials.on_end(stuck, has_returned.then(|| R::Instant::now() - started));
+    let ending = match thread.await {
+        Verdict::Passed(..) => Ending::Returned,
+        Verdict::Inconclusive => Ending::Interrupted,
+        Verdict::Failed(..) | Verdict::ReadStaleTime(_) => Ending::Failed,
+    };
+    stuck_trials.on_end(stuck, ending, R::Instant::now() - started);
     run_user_code(|| tracing::info!("a call that outlasted `request_timeout` has ended"));
 }
 

@@ -15,7 +15,8 @@ pub(super) struct Attempt {
 pub(super) enum Step<R: Runtime> {
     /// Append the entry, which this copy now includes.
     Append(StateCopy<R>),
-    AppendUntried,
+    /// Fail the entry, which may hold a call that would stop every node.
+    Reject,
     /// Discard this verdict, and try the same entry on a new copy.
     Discard(Verdict<R>),
     /// Replace the spoiled copy, apply the remedy, and try what is left of the entry.
@@ -41,7 +42,7 @@ pub(super) fn next_step<R: Runtime>(verdict: Verdict<R>, attempt: Attempt) -> St
 
     let remedy = match verdict {
         Verdict::Passed(copy) => return Step::Append(copy),
-        Verdict::Inconclusive => return Step::AppendUntried,
+        Verdict::Inconclusive => return Step::Reject,
         Verdict::ReadStaleTime(positions) => Remedy::RefuseTimeReaders(positions),
         Verdict::Failed(Culprit::Command(command), fault) => Remedy::RefuseCommand(command, fault),
         Verdict::Failed(Culprit::Tick, fault) if attempt.has_timestamp => {
@@ -78,6 +79,11 @@ mod tests {
         for culprit in [Culprit::Tick, Culprit::Due] {
             assert!(matches!(after_panic(culprit, last), Step::Repeat(Remedy::RejectEntry)));
         }
+    }
+
+    #[test]
+    fn an_inconclusive_trial_keeps_its_entry_out_of_the_log() {
+        assert!(matches!(next_step(Verdict::<TokioRuntime>::Inconclusive, FIRST), Step::Reject));
     }
 
     #[test]

@@ -50,6 +50,8 @@ enum Command {
     Hang,
     BlockInScan,
     ReadForever,
+    /// Reads a table for five seconds, and then gives tenant 2 a row.
+    Audit,
 }
 
 impl StateMachine for Db {
@@ -66,6 +68,13 @@ impl StateMachine for Db {
             Command::Churn => drop(Arc::make_mut(&mut self.busy).insert(0, "x".repeat(ROW_BYTES))),
             Command::Hang => get_stuck(|_| Duration::MAX),
             Command::BlockInScan => self.busy.iter().for_each(|_| drop(GATE.blocking_lock())),
+            Command::Audit => {
+                for _ in 0..50 {
+                    assert!(self.tenants[&1].contains_key(&0));
+                    thread::park_timeout(Duration::from_millis(100));
+                }
+                self.apply(Command::Set(2, "audited".into()));
+            }
             Command::ReadForever => {
                 ENDLESS_READS.fetch_add(1, Relaxed);
                 loop {
@@ -258,5 +267,29 @@ async fn call_whose_tables_expire_may_be_retried_and_is_not_blamed_for_a_panic()
 
     assert_eq!(ENDLESS_READS.load(Relaxed), 2);
     assert!(!has_warning(&node, "panicked"));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+#[ignore = "slow: run by .ci/run"]
+async fn slow_call_whose_tables_expire_succeeds_on_a_retry() {
+    let dir = TempDir::new().unwrap();
+    let node = start_impatient_node(&dir).await;
+    let is_audited = async || with_retries(async || node.handle().read(2).await).await[0].is_some();
+
+    // The limit is 2 s at first, and at least doubles after each attempt.
+    for _ in 0..3 {
+        if is_audited().await {
+            break;
+        }
+        drop(node.handle().write(Command::Audit).await);
+        // The first write waits for the trial. If that is abandoned, the others make it expire.
+        churn(&node).await;
+        while has_warning(&node, STUCK) {
+            churn(&node).await;
+        }
+    }
+
+    assert!(is_audited().await);
     node.shutdown().await;
 }
