@@ -16,6 +16,8 @@
 //! - A caller learns of a verdict only once the entry commits in the copy's term, so a deposed
 //!   leader's verdict never counts. A command that a slow trial has skipped has no verdict, and its
 //!   caller may be told so at once.
+//! - A command is told that it panicked only if the calls before it in its trial were logged, or
+//!   belong to the same batch of its caller.
 //! - An entry whose trial was inconclusive is never logged.
 //! - An entry that has lost its timestamp holds no command that reads the time. Only a trial can
 //!   show that, so such a command is never logged untried.
@@ -149,9 +151,11 @@ impl<'a, R: Runtime> Trial<'a, R> {
         let is_due_stuck = self.stuck_trials.calls().contains(&run::DUE);
         let mut due_check =
             if is_due_stuck { DueCheck::AfterEachCommand } else { DueCheck::AfterEntry };
+        // The commands before this offset have passed a trial.
+        let mut passed_until = 0;
 
         loop {
-            self.remove_known_failures(entry, time, version)?;
+            self.remove_known_failures(entry, time, passed_until, version)?;
             let Some(mut copy) = self.copy.take() else { break };
             copy.set_due_check(due_check);
             let term = copy.last.term;
@@ -192,6 +196,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
 
             match remedy {
                 Remedy::RefuseCommand(command, fault) => {
+                    passed_until = offset_in_entry(command.position);
                     self.refuse_culprit(entry, command, &fault, trial_time + copy_time, version);
                 }
                 Remedy::RefuseTimeReaders(positions) => {
@@ -200,6 +205,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
                 Remedy::PauseTimers(fault) => {
                     let pause = TimerPause::new(term, fault, self.retry_at(copy_time), trial_time);
                     self.timer_pause = Some(pause);
+                    entry.withdraw_panics(0, TrialRefusal::Withdrawn);
                     self.remove_timestamp(entry, time)?;
                 }
                 Remedy::FindCulpritOfDue if self.has_copy() => {
@@ -218,6 +224,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
         &mut self,
         entry: &mut InflightBatch,
         time: &mut Option<Time>,
+        passed_until: usize,
         version: ClusterVersion,
     ) -> Result<(), Error> {
         let Some(copy) = &self.copy else { return Ok(()) };
@@ -234,7 +241,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
         if copy.tick_at(*time).is_some_and(|tick| !self.may_try_tick(tick, &stuck, term)) {
             self.remove_timestamp(entry, time)?;
         }
-        self.refuse_suspended(entry, &stuck, version);
+        self.refuse_suspended(entry, &stuck, passed_until, version);
         Ok(())
     }
 
@@ -418,14 +425,22 @@ impl<'a, R: Runtime> Trial<'a, R> {
     }
 
     /// Refuses, without a trial, the commands of methods whose panics take too much of the time, and
-    /// those that the `stuck` calls bar.
-    fn refuse_suspended(&self, entry: &mut InflightBatch, stuck: &[Call], version: ClusterVersion) {
+    /// those that the `stuck` calls bar. A suspension spares the commands before the offset
+    /// `passed_until`, because they cost no copy, and later verdicts depend on them.
+    fn refuse_suspended(
+        &self,
+        entry: &mut InflightBatch,
+        stuck: &[Call],
+        passed_until: usize,
+        version: ClusterVersion,
+    ) {
         let methods = self.recent_panics.suspended_methods(self.uptime());
         if methods.is_empty() && stuck.is_empty() {
             return;
         }
         for (offset, call) in self.calls_of(entry) {
-            if let Some(refusal) = call.refusal(stuck).or(methods.get(&call.method).copied()) {
+            let suspension = if offset < passed_until { None } else { methods.get(&call.method) };
+            if let Some(refusal) = call.refusal(stuck).or(suspension.copied()) {
                 entry.refuse(offset, refusal, version);
             }
         }

@@ -70,6 +70,22 @@ fn cut_spares_the_first_command_and_divides_no_batch() {
     assert_eq!(outcomes[..], [Outcome::NoResult, no_time]);
 }
 
+#[test]
+fn refusal_withdraws_only_the_panics_after_it() {
+    use TrialRefusal::{MethodStuck, Panicked, Withdrawn};
+
+    let queue = Arc::new(ProposalQueue::default());
+    let mut result = submit(&queue, &[1, 2, 3]);
+    let mut entry = queue.next_batch(false, WIDE).unwrap();
+    for (offset, refusal) in [(0, Panicked), (2, Panicked), (1, MethodStuck)] {
+        entry.refuse(offset, refusal, ClusterVersion::LEGACY);
+    }
+
+    entry.complete(Ok((ID, vec![Outcome::NoResult; 3])));
+    let (_, outcomes) = result.try_recv().unwrap().unwrap();
+    assert_eq!(outcomes[..], [Panicked, MethodStuck, Withdrawn].map(Outcome::Refused));
+}
+
 /// A submission stays in one batch even if it exceeds the batch size.
 #[test]
 fn submission_is_never_split_and_full_batch_does_not_wait() {

@@ -73,3 +73,18 @@ async fn an_entry_is_tried_again_if_a_membership_change_takes_its_index() {
     cluster.nodes.remove(&4);
     cluster.assert_all_have(&[1]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_suspension_spares_the_command_after_which_others_have_panicked() {
+    let cluster = Cluster::catching_panics().await;
+    let leader = cluster.at(1);
+    // Three copies of this length suspend the method.
+    set_copy_cost_hook(Some(|_| Duration::from_millis(600)));
+
+    let mut results = join_all((0..5).map(|_| leader.write(PushNew(2)))).await;
+
+    assert_overloaded(results.remove(4), "suspended");
+    results.remove(0).unwrap();
+    results.into_iter().for_each(assert_panicked);
+    cluster.assert_all_have(&[1, 2]).await;
+}
