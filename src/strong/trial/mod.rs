@@ -22,6 +22,7 @@
 //! - An entry that has lost its timestamp holds no command that reads the time. Only a trial can
 //!   show that, so such a command is never logged untried.
 
+mod muted_log;
 mod placement;
 mod recent_panics;
 mod run;

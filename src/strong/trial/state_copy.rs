@@ -7,7 +7,7 @@ use std::sync::{
 
 use openraft::EntryPayload;
 
-use super::stuck_trials::Call;
+use super::{muted_log::muted, stuck_trials::Call};
 use crate::{
     command::{applier::DueCheck, batch::ProposalBatch},
     error::panic::{PanickedCommand, payload_command, payload_message},
@@ -121,7 +121,11 @@ impl<R: Runtime> StateCopy<R> {
     }
 
     /// Applies `batch` as the next entry, and then calls `due`, as a node does. This blocks.
-    pub(super) fn apply(mut self, batch: ProposalBatch, call: &RunningCall) -> Verdict<R> {
+    pub(super) fn apply(self, batch: ProposalBatch, call: &RunningCall) -> Verdict<R> {
+        muted(|| self.apply_muted(batch, call))
+    }
+
+    fn apply_muted(mut self, batch: ProposalBatch, call: &RunningCall) -> Verdict<R> {
         self.last.index += 1;
         let is_time_stale = batch.time().is_none() && self.state.cluster_time().is_some();
         self.state.applier_mut().is_time_stale = is_time_stale;
