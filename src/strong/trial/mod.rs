@@ -4,6 +4,7 @@
 //! that runs ahead of the log. It applies each entry to that copy before it appends the entry. If a
 //! command fails, the leader replaces it by a no-op, makes a new copy, and tries the entry again. If
 //! `tick` fails, the leader [removes the entry's timestamp](timer_pause) instead.
+//! Each command thus runs twice on the leader, which also [compares the two responses](responses).
 //!
 //! The trial misses a panic if `apply` is nondeterministic, or if the copy is inexact or cannot be
 //! made. Such a panic stops the nodes that apply the entry.
@@ -25,6 +26,7 @@
 mod muted_log;
 mod placement;
 mod recent_panics;
+mod responses;
 mod run;
 mod state_copy;
 mod step;
@@ -38,12 +40,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use self::{
     placement::{Placement, Placer},
     recent_panics::RecentPanics,
-    state_copy::{Fault, StateCopy},
+    state_copy::{Fault, Prediction, StateCopy},
     step::{Attempt, Remedy, Step, next_step},
     stuck_trials::Call,
     timer_pause::TimerPause,
 };
-pub(super) use self::{state_copy::Prediction, stuck_trials::StuckTrials};
+pub(super) use self::{responses::Expectation, stuck_trials::StuckTrials};
 #[cfg(any(test, feature = "plant"))]
 use crate::runtime::test_hooks::apply_cost::{copy_cost, simulate_call};
 use crate::{
@@ -81,15 +83,16 @@ const SLOW_COPY_ADVICE: &str = "shrink the state, move large collections into ta
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An entry that has passed its trial, and that the copy now includes.
-pub(super) struct TriedEntry<'a> {
-    pub(super) prediction: Prediction,
-    placement: Placement<'a>,
+pub(super) struct TriedEntry<'a, R: Runtime> {
+    pub(super) expectation: Expectation<R>,
+    pub(super) placement: Placement<'a>,
 }
 
-impl TriedEntry<'_> {
+impl<R: Runtime> TriedEntry<'_, R> {
     /// Returns the log ID that Raft must find directly before this entry, if it has to check that.
     pub(super) fn required_predecessor(&self) -> Option<LogId> {
-        matches!(self.placement, Placement::Checked).then(|| self.prediction.previous())
+        let previous = self.expectation.prediction().previous();
+        matches!(self.placement, Placement::Checked).then_some(previous)
     }
 }
 
@@ -138,7 +141,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
         &mut self,
         entry: &mut InflightBatch,
         time: &mut Option<Time>,
-    ) -> Result<Option<TriedEntry<'a>>, Error> {
+    ) -> Result<Option<TriedEntry<'a, R>>, Error> {
         let Some(version) = self.no_op_version(*time) else { return Ok(None) };
         self.discard_outdated_copy().await;
         if self.copy.is_none() {
@@ -172,9 +175,10 @@ impl<'a, R: Runtime> Trial<'a, R> {
             let attempt = Attempt { has_timestamp: time.is_some(), due_check, is_copy_wrong };
 
             let remedy = match next_step(verdict, attempt) {
-                Step::Append(copy) => {
+                Step::Append(copy, outcomes) => {
                     let prediction = self.on_passed(copy, *time);
-                    return Ok(Some(TriedEntry { prediction, placement }));
+                    let expectation = Expectation::new(self.ctx, prediction, outcomes);
+                    return Ok(Some(TriedEntry { expectation, placement }));
                 }
                 Step::Reject => return Err(inconclusive_error()),
                 Step::Discard(verdict) => {

@@ -2,14 +2,17 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use openraft::EntryPayload;
 
 use super::{muted_log::muted, stuck_trials::Call};
 use crate::{
-    command::{applier::DueCheck, batch::ProposalBatch},
+    command::{
+        applier::{DueCheck, Outcome},
+        batch::ProposalBatch,
+    },
     error::panic::{PanickedCommand, payload_command, payload_message},
     machine::{
         clone_check::{Compare, Fidelity},
@@ -32,12 +35,22 @@ pub(super) struct StateCopy<R: Runtime> {
     pub(super) checkpoint: Option<LogId>,
     pub(super) lease: Arc<TableLease>,
     pub(super) fidelity: Fidelity,
+    /// Whether a correct program has the same [responses](super::responses) on this copy.
+    is_comparable: bool,
     next_timer: Option<Time>,
-    was_mispredicted: Arc<AtomicBool>,
+    record: Arc<TrackRecord>,
+}
+
+/// How the predictions of one copy have turned out.
+struct TrackRecord {
+    is_invalid: AtomicBool,
+    /// The index up to which every entry of the copy is known to have committed with its predicted ID.
+    confirmed_index: AtomicU64,
 }
 
 pub(super) enum Verdict<R: Runtime> {
-    Passed(StateCopy<R>),
+    /// The outcomes are those to compare with the real ones, and may be none.
+    Passed(StateCopy<R>, Vec<Outcome>),
     Failed(Culprit, Fault),
     /// The commands at these positions have read a stale time.
     ReadStaleTime(Vec<u64>),
@@ -61,29 +74,38 @@ pub(super) enum Fault {
 }
 
 /// The log ID with which an entry was tried.
-#[derive(Clone)]
-pub(crate) struct Prediction {
+pub(super) struct Prediction {
     id: LogId,
-    was_mispredicted: Arc<AtomicBool>,
+    record: Arc<TrackRecord>,
 }
 
 impl Prediction {
     /// The entry after which the tried one must be appended.
-    pub(crate) fn previous(&self) -> LogId {
+    pub(super) fn previous(&self) -> LogId {
         LogId { index: self.id.index - 1, ..self.id }
     }
 
-    /// Whether this entry or an earlier one on the same copy has failed, or whether the log, which ends at
-    /// `last_log_index`, has an entry that the copy lacks.
+    /// Whether the copy has been invalidated, or whether the log, which ends at `last_log_index`, has
+    /// an entry that the copy lacks.
     pub(super) fn is_wrong(&self, last_log_index: Option<u64>) -> bool {
-        self.was_mispredicted.load(Ordering::Relaxed) || last_log_index > Some(self.id.index)
+        self.record.is_invalid.load(Ordering::Relaxed) || last_log_index > Some(self.id.index)
     }
 
-    /// Invalidates the copy unless the entry was committed with the predicted ID.
-    pub(crate) fn verify(&self, result: &BatchResult) {
+    /// Invalidates the copy unless the entry was committed with the predicted ID. Returns whether
+    /// that is known of this entry and of every earlier one on the copy.
+    pub(super) fn verify(&self, result: &BatchResult) -> bool {
         if !matches!(result, Ok((id, _)) if *id == self.id) {
-            self.was_mispredicted.store(true, Ordering::Relaxed);
+            self.invalidate();
+            return false;
         }
+        let index = self.id.index;
+        let confirmed = &self.record.confirmed_index;
+        confirmed.compare_exchange(index - 1, index, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    /// Makes the leader replace the copy.
+    pub(super) fn invalidate(&self) {
+        self.record.is_invalid.store(true, Ordering::Relaxed);
     }
 }
 
@@ -96,14 +118,17 @@ impl<R: Runtime> StateCopy<R> {
         let copy = || state.with_state(|state| state.round_trip(Compare::IfSmall));
         let (copy, lease) = state.checkpointer.lease(copy);
         let (state, fidelity) = copy.ok()??;
+        let last = state.applied()?;
+        let record = TrackRecord { is_invalid: false.into(), confirmed_index: last.index.into() };
         Some(Self {
-            last: state.applied()?,
+            last,
             state: Box::new(state),
             checkpoint,
             lease,
             fidelity,
+            is_comparable: fidelity == Fidelity::Exact,
             next_timer,
-            was_mispredicted: Arc::default(),
+            record: Arc::new(record),
         })
     }
 
@@ -129,6 +154,7 @@ impl<R: Runtime> StateCopy<R> {
         self.last.index += 1;
         let is_time_stale = batch.time().is_none() && self.state.cluster_time().is_some();
         self.state.applier_mut().is_time_stale = is_time_stale;
+        self.is_comparable &= !is_time_stale;
         let apply = || self.state.apply(self.last, EntryPayload::Normal(batch), call);
         let result = as_dry_run(|| catch_unwind(apply));
         // Writes to the copy's tables must not count towards the next checkpoint.
@@ -141,8 +167,8 @@ impl<R: Runtime> StateCopy<R> {
         }
 
         let (culprit, payload) = match result {
-            Ok(Ok(_)) => match catch_unwind(|| self.state.applier().next_timer_at()) {
-                Ok(next_timer) => return Verdict::Passed(Self { next_timer, ..self }),
+            Ok(Ok(outcomes)) => match catch_unwind(|| self.state.applier().next_timer_at()) {
+                Ok(next_timer) => return Self { next_timer, ..self }.into_passed(outcomes),
                 Err(payload) => (Culprit::Due, payload),
             },
             Ok(Err(_)) => return Verdict::Inconclusive,
@@ -158,7 +184,37 @@ impl<R: Runtime> StateCopy<R> {
         Verdict::Failed(culprit, Fault::Panicked(printable(payload_message(&*payload))))
     }
 
+    fn into_passed(mut self, mut outcomes: Vec<Outcome>) -> Verdict<R> {
+        // The application may have caught the unwinding from an expired table.
+        self.is_comparable &= !self.lease.has_expired();
+        if !self.is_comparable {
+            outcomes.clear();
+        }
+        Verdict::Passed(self, outcomes)
+    }
+
     pub(super) fn prediction(&self) -> Prediction {
-        Prediction { id: self.last, was_mispredicted: self.was_mispredicted.clone() }
+        Prediction { id: self.last, record: self.record.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Error;
+
+    /// A membership entry can take the ID of a rejected entry, so that the next one lands as predicted.
+    #[test]
+    fn no_entry_is_confirmed_after_a_misplaced_one() {
+        let id = |index| LogId { term: 1, index };
+        let record = Arc::new(TrackRecord { is_invalid: false.into(), confirmed_index: 4.into() });
+        let prediction = |index| Prediction { id: id(index), record: record.clone() };
+
+        assert!(prediction(5).verify(&Ok((id(5), Vec::new()))));
+        assert!(!prediction(6).is_wrong(Some(5)));
+
+        assert!(!prediction(6).verify(&Err(Error::NotLeader { leader: None })));
+        assert!(!prediction(7).verify(&Ok((id(7), Vec::new()))));
+        assert!(prediction(7).is_wrong(Some(7)));
     }
 }

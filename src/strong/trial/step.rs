@@ -1,7 +1,11 @@
 //! Decides what the leader does with the verdict of a trial.
 
 use super::state_copy::{Culprit, Fault, StateCopy, Verdict};
-use crate::{command::applier::DueCheck, error::panic::PanickedCommand, runtime::Runtime};
+use crate::{
+    command::applier::{DueCheck, Outcome},
+    error::panic::PanickedCommand,
+    runtime::Runtime,
+};
 
 /// How an entry was tried.
 #[derive(Clone, Copy)]
@@ -13,8 +17,8 @@ pub(super) struct Attempt {
 }
 
 pub(super) enum Step<R: Runtime> {
-    /// Append the entry, which this copy now includes.
-    Append(StateCopy<R>),
+    /// Append the entry, which this copy now includes, and expect these outcomes.
+    Append(StateCopy<R>, Vec<Outcome>),
     /// Fail the entry, which may hold a call that would stop every node.
     Reject,
     /// Discard this verdict, and try the same entry on a new copy.
@@ -41,7 +45,7 @@ pub(super) fn next_step<R: Runtime>(verdict: Verdict<R>, attempt: Attempt) -> St
     }
 
     let remedy = match verdict {
-        Verdict::Passed(copy) => return Step::Append(copy),
+        Verdict::Passed(copy, outcomes) => return Step::Append(copy, outcomes),
         Verdict::Inconclusive => return Step::Reject,
         Verdict::ReadStaleTime(positions) => Remedy::RefuseTimeReaders(positions),
         Verdict::Failed(Culprit::Command(command), fault) => Remedy::RefuseCommand(command, fault),
