@@ -193,12 +193,17 @@ impl SegmentAllocator {
         self.submit(SegmentJob::SkipFilling);
     }
 
+    /// Makes the next write of zeros [cut the pending segment short](PendingSegment::cut_short).
+    pub(super) fn hurry(&self) {
+        self.is_urgent.store(true, Relaxed);
+    }
+
     /// Completes the pending segment as soon as possible, and waits until it is ready.
     pub(crate) fn wait_for_segment(&self) -> io::Result<AllocatedSegment> {
         let stopped = || Err(io::Error::other("the log's segment allocator has stopped"));
         match self.driver {
             AllocatorDriver::Thread(_) => {
-                self.is_urgent.store(true, Relaxed);
+                self.hurry();
                 self.fill_to(PREALLOC_PARTS);
                 let result = self.allocated.recv().unwrap_or_else(|_| stopped());
                 self.is_urgent.store(false, Relaxed);
