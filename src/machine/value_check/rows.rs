@@ -1,8 +1,8 @@
 //! Keeps a table row the same before and after its flush.
 //!
 //! A row is decoded once it is on disk, and each node flushes at its own time. If decoding changed
-//! the row, nodes would disagree. So a write stores the [`normalized`] row, and a flush refuses to
-//! [`encode`] one that would still change.
+//! the row, nodes would disagree. So a write stores the row's copy from a [`round_trip`], and a
+//! flush refuses to [`encode`] one that would still change.
 //!
 //! # Invariants
 //!
@@ -20,14 +20,12 @@ use crate::encoding::payload::{self, EncodeError, Encoding, NestingLimit, field_
 const UNSTABLE_REMEDY: &str = "A `Deserialize` that normalizes a value must not change a \
     normalized one. See docs/tables.md#rows-that-change-when-they-are-read";
 
-/// Returns the decoded copy of `row` if it differs in a way that may be intended. A row that cannot
-/// be saved stays as it is, and its flush reports the reason.
-pub(crate) fn normalized<T: Serialize + DeserializeOwned + 'static>(
-    row: &T,
-    encoding: Encoding,
-) -> Option<T> {
-    let bytes = payload::write_row(row, encoding, NestingLimit::State).ok()?;
-    changed_copy(row, &bytes, encoding).ok()?
+/// A row that was encoded and decoded again.
+pub(crate) struct RoundTrip<T> {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) copy: T,
+    /// Whether `copy` serializes differently from the row.
+    pub(crate) has_changed: bool,
 }
 
 /// Encodes a row, and fails unless it decodes to the same value.
@@ -35,8 +33,10 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(
     row: &T,
     encoding: Encoding,
 ) -> Result<Vec<u8>, EncodeError> {
-    let bytes = payload::write_row(row, encoding, NestingLimit::State)?;
-    let Some(copy) = changed_copy(row, &bytes, encoding)? else { return Ok(bytes) };
+    let RoundTrip { bytes, copy, has_changed } = round_trip(row, encoding)?;
+    if !has_changed {
+        return Ok(bytes);
+    }
 
     // Ignore the order of lists, as a snapshot does. A hash set that the hasher does not recognize
     // has another order in each copy, and could otherwise never be saved.
@@ -48,20 +48,20 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(
     Err(EncodeError::new(type_name::<T>(), encoding, reason).with_remedy(UNSTABLE_REMEDY))
 }
 
-/// Decodes `bytes`, and returns the copy if it differs from `row`. Fails if that cannot be intended.
-fn changed_copy<T: Serialize + DeserializeOwned + 'static>(
+/// Encodes and decodes `row`. Fails if the copy differs in a way that cannot be intended.
+pub(crate) fn round_trip<T: Serialize + DeserializeOwned + 'static>(
     row: &T,
-    bytes: &[u8],
     encoding: Encoding,
-) -> Result<Option<T>, EncodeError> {
+) -> Result<RoundTrip<T>, EncodeError> {
+    let bytes = payload::write_row(row, encoding, NestingLimit::State)?;
     let subject = Subject { role: "table row", name: type_name::<T>() };
-    let copy = catch_failure(&|| payload::read_row(bytes))
+    let copy = catch_failure(&|| payload::read_row(&bytes))
         .map_err(|cause| subject.unreadable(&cause, encoding))?;
 
     let changes = serialized_changes(row, &copy);
-    if changes.is_empty() {
-        return Ok(None);
+    let has_changed = !changes.is_empty();
+    if has_changed {
+        subject.judge(Ok(changes), Schedule::next(row).record, encoding)?;
     }
-    subject.judge(Ok(changes), Schedule::next(row).record, encoding)?;
-    Ok(Some(copy))
+    Ok(RoundTrip { bytes, copy, has_changed })
 }

@@ -123,7 +123,7 @@ fn order_of_hash_collections_is_not_a_change() {
 }
 
 #[test]
-fn row_with_a_hash_map_or_a_skipped_field_is_not_replaced() {
+fn order_of_a_hash_map_and_a_skipped_field_are_no_change_in_a_row() {
     #[derive(Serialize, Deserialize)]
     struct Row {
         counts: imbl::HashMap<u16, u16>,
@@ -133,7 +133,7 @@ fn row_with_a_hash_map_or_a_skipped_field_is_not_replaced() {
 
     let row = Row { counts: (0..50_u16).map(|key| (key, key)).collect(), _cache: 1 };
     for encoding in [Encoding::MessagePack, Encoding::Bincode] {
-        assert!(rows::normalized(&row, encoding).is_none());
+        assert!(!rows::round_trip(&row, encoding).unwrap().has_changed);
     }
 }
 

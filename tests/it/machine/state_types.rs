@@ -23,7 +23,7 @@ type Set = std::collections::HashSet<u64>;
 
 /// A number that clones share. Its hand-written serde implementations hide the `Arc`.
 #[derive(Clone, Default)]
-struct Shared(Arc<AtomicU64>);
+pub(super) struct Shared(pub(super) Arc<AtomicU64>);
 
 impl Serialize for Shared {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {

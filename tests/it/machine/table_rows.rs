@@ -1,15 +1,16 @@
 //! Tests that members agree on a table's rows, whenever each of them flushes.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use sixbells::{
-    Config, Node, StateMachine, Table,
+    Config, ErrorCode, Node, StateMachine, Table,
     runtime::{AsyncRuntime, TokioRuntime},
     why::Cause,
 };
 use tempfile::TempDir;
 
+use super::state_types::Shared;
 use crate::support::{Cluster, Hosts, eventually, with_retries};
 
 const HASH_ENTRIES: u64 = 10;
@@ -244,4 +245,96 @@ async fn failed_state_hash_is_a_warning_in_eventual_mode() {
         let has_warning = || node.status().warnings.concat().contains("cannot hash");
         eventually("the warning follows the hash", || has_warning() == is_broken).await;
     }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter {
+    count: Shared,
+    #[serde(skip)]
+    skipped: u64,
+}
+
+/// A row type without a destructor, which a table holds decoded.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Attempts {
+    #[serde(skip)]
+    skipped: u64,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counters {
+    counters: Table<u8, Counter>,
+    attempts: Table<u8, Attempts>,
+}
+
+#[sixbells::state_machine]
+impl Counters {
+    /// Increments every field, and returns the previous count.
+    pub fn add(&mut self, then_panic: bool) -> u64 {
+        let mut row = self.counters.get(&0).unwrap_or_default();
+        let previous = row.count.0.fetch_add(1, Relaxed);
+        assert!(!then_panic, "as the test requested");
+        row.skipped += 1;
+        self.counters.insert(0, row);
+        self.attempts.entry(0).or_default().skipped += 1;
+        previous
+    }
+
+    pub fn fields(&self) -> Option<[u64; 3]> {
+        let row = self.counters.get(&0)?;
+        Some([row.count.0.load(Relaxed), row.skipped, self.attempts.get(&0)?.skipped])
+    }
+}
+
+impl Cluster<Counters> {
+    async fn counters(&self) -> CountersHandle {
+        CountersHandle::from(self.node(self.leader().await).handle())
+    }
+
+    async fn assert_fields(&self, expected: [u64; 3]) {
+        for (id, node) in &self.nodes {
+            let counters = CountersHandle::from(node.handle());
+            assert_eq!(
+                with_retries(async || counters.fields().await).await,
+                Some(expected),
+                "{id}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trial_does_not_change_a_row_whose_clones_share_data() {
+    let mut cluster = Cluster::<Counters>::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    cluster.counters().await.add(false).await.unwrap();
+
+    // The row comes from a write at first, and then from a snapshot.
+    for count in [1, 2] {
+        let counters = cluster.counters().await;
+        // After a panic, the leader makes a new copy, which has the row.
+        assert_eq!(counters.add(true).await.unwrap_err().code(), ErrorCode::Panicked);
+        assert_eq!(counters.add(false).await, Ok(count));
+        cluster.assert_fields([count + 1, 0, 0]).await;
+
+        for node in cluster.nodes.values() {
+            node.snapshot().await.unwrap();
+        }
+        cluster.power_cut();
+        cluster.start_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipped_field_of_a_row_is_reset_before_its_flush() {
+    let dir = TempDir::new().unwrap();
+    let mut cluster = Cluster::<Counters>::on(Hosts::new(3, Config::default()));
+    cluster.use_real_disks(dir.path());
+    cluster.start_all().await;
+
+    cluster.counters().await.add(false).await.unwrap();
+    cluster.assert_fields([1, 0, 0]).await;
+
+    cluster.node(3).snapshot().await.unwrap();
+    cluster.assert_fields([1, 0, 0]).await;
 }
