@@ -35,7 +35,7 @@ use crate::{
     error::StartError,
     machine::{
         erased::{MachineVtable, catch_panic},
-        table::take_dirty_bytes,
+        table::{accepting_unsupported_keys, take_dirty_bytes},
     },
     runtime::{self, Instant, Runtime, low_priority, test_hooks::dry_run::as_dry_run},
     storage::{Disk, markers::divergence_marker::DivergenceMarker, state_record::StateRecord},
@@ -197,7 +197,8 @@ impl ReplayCheck {
         let check = self.clone();
         let finished = R::blocking(move || {
             let run = || check.build.record_of(position, &replay(&data, position)?).ok();
-            let record = as_dry_run(|| catch_panic(run)).ok().flatten();
+            let record =
+                as_dry_run(|| accepting_unsupported_keys(|| catch_panic(run))).ok().flatten();
             // Writes to the copy's tables must not count towards the next checkpoint.
             take_dirty_bytes();
             (data, record)

@@ -1,15 +1,15 @@
-//! Tests the warning about a key whose `Ord` differs from its serialized order, and the
+//! Tests the handling of a key whose `Ord` differs from its serialized order, and the
 //! refusal to open a table whose key type has changed.
 //!
 //! The warning is logged once per type, so each case has its own key type.
 
-use std::{cmp::Reverse, collections::BTreeMap, fs, net::IpAddr};
+use std::{assert_matches, cmp::Reverse, collections::BTreeMap, fs, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Table};
+use sixbells::{Config, ErrorCode, StartError, Table};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::support::{Hosts, logging, real_time::single_node};
+use crate::support::{Cluster, Hosts, logging, real_time::single_node, with_retries};
 
 macro_rules! version {
     ($name:ident $map:ident) => {
@@ -93,6 +93,73 @@ fn misordered_map_is_migrated_to_disk_with_a_warning() {
         runtime.unwrap().block_on(migration);
     });
     assert_eq!(warnings, 1);
+}
+
+/// Defines a build that adds `$fee` to each bid.
+macro_rules! auction {
+    ($name:ident $fee:literal) => {
+        mod $name {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Auction {
+                pub(super) bids: Table<Reverse<u64>, u64>,
+            }
+
+            #[sixbells::state_machine]
+            impl Auction {
+                pub fn bid(&mut self, cents: u64) {
+                    self.bids.insert(Reverse(cents), cents + $fee);
+                }
+
+                pub fn drop_below(&mut self, cents: u64) {
+                    self.bids.split_off(&Reverse(cents));
+                }
+            }
+        }
+    };
+}
+
+auction!(auction 1);
+auction!(edited_auction 2);
+
+#[tokio::test(start_paused = true)]
+async fn command_with_a_misordered_key_or_bound_is_refused() {
+    let mut cluster = Cluster::<auction::Auction>::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    let auction = auction::AuctionHandle::from(cluster.node(cluster.leader().await).handle());
+    auction.bid(100).await.unwrap();
+
+    for result in [auction.bid(900).await, auction.drop_below(50).await] {
+        let error = result.unwrap_err();
+        assert!(error.is_definite() && error.code() == ErrorCode::Panicked, "{error}");
+    }
+
+    for node in cluster.nodes.values() {
+        assert_eq!(node.read_with(|auction| auction.bids.len()).await, Ok(1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn logged_misordered_keys_are_replayed_and_their_rows_can_be_updated() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let untried = hosts.builder::<auction::Auction>(1).catch_panics(false).simulate_executable(1);
+    let node = untried.start_on(hosts.environment(1)).await.unwrap();
+    for cents in [100, 900] {
+        auction::AuctionHandle::from(node.handle()).bid(cents).await.unwrap();
+    }
+    node.shutdown().await;
+
+    // The replay check gets past those keys, and so finds the edit.
+    let edited = hosts.builder::<edited_auction::Auction>(1).simulate_executable(2);
+    assert_matches!(
+        edited.start_on(hosts.environment(1)).await,
+        Err(StartError::ReplayDiffers { .. })
+    );
+
+    let node = hosts.start::<auction::Auction>(1).await;
+    with_retries(async || auction::AuctionHandle::from(node.handle()).bid(900).await).await;
+    assert_eq!(node.read_with(|auction| auction.bids.len()).await, Ok(2));
 }
 
 macro_rules! visits {
