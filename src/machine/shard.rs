@@ -50,7 +50,10 @@ pub trait Grouped: StateMachine {
     ///
     /// **A key's serialized form must never change**, because its hash selects the shard. Even
     /// changes that are safe for stored data move keys to other shards, such as widening `u64` to
-    /// `u128` or reordering a struct's fields. Pin [`group_of`](Self::group_of) in a test.
+    /// `u128` or reordering a struct's fields. After an upgrade that changes the state machine's
+    /// types or [`RELEASE`](StateMachine::RELEASE), a node refuses to start if a command since its
+    /// last snapshot now belongs to another shard. For the other cases, pin
+    /// [`group_of`](Self::group_of) in a test.
     type Key: Serialize;
 
     /// Returns the shard key of a command, or `None` if any shard may apply it and the caller must
@@ -135,6 +138,22 @@ impl Shard {
             )),
             _ => Ok(()),
         }
+    }
+
+    /// Returns why this build must not start, if it assigns `logged_command` to another shard. A
+    /// command whose key cannot be computed proves nothing.
+    pub(crate) fn moved_key_reason(&self, logged_command: &[u8]) -> Option<String> {
+        let owner = catch_panic(|| (self.command_shard)(logged_command, self.count)).ok()??.ok()?;
+        let Self { index, count, .. } = *self;
+        (owner != index).then(|| {
+            format!(
+                "a command in the log of group {index} of {count} has a key that this application \
+                 version assigns to group {owner}, so requests would go to a group that lacks their \
+                 data. The data is untouched. Make `Grouped::key` return the same type and value as \
+                 in the previous version. If the keys have moved on purpose, take a snapshot with \
+                 the previous version first; see docs/groups.md"
+            )
+        })
     }
 
     pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Error> {

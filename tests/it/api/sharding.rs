@@ -4,7 +4,8 @@ use std::{assert_matches, env, io, path::Path, process, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Client, ClientConfig, Config, Error, Grouped, Groups, Node, Refusal, StartError, StateMachine,
+    Builder, Client, ClientConfig, Config, Error, Grouped, Groups, Node, Refusal, StartError,
+    StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::Kind,
 };
@@ -258,6 +259,110 @@ async fn shard_rejects_backup_that_does_not_cover_its_keys() {
             "{index} of {count}: {refusal:?}"
         );
     }
+}
+
+/// Defines a build of a bank whose accounts have the type `$account`, and are sharded as a `$key`.
+macro_rules! bank {
+    ($name:ident, $account:ty as $key:ty, release $release:literal) => {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct $name(std::collections::BTreeSet<$account>);
+
+        impl StateMachine for $name {
+            const RELEASE: u32 = $release;
+            /// Opens an account.
+            type Command = Option<$account>;
+            type Response = ();
+            type Query = ();
+            type Answer = usize;
+
+            fn data_name() -> &'static str {
+                "Bank"
+            }
+
+            fn apply(&mut self, account: Self::Command) {
+                self.0.extend(account);
+            }
+
+            fn query(&self, (): ()) -> usize {
+                self.0.len()
+            }
+        }
+
+        impl Grouped for $name {
+            type Key = $key;
+
+            fn key(account: &Self::Command) -> Option<$key> {
+                account.map(<$key>::from)
+            }
+
+            fn asked((): &()) -> Option<$key> {
+                None
+            }
+        }
+    };
+}
+
+bank!(Bank, u32 as u32, release 0);
+bank!(NextBank, u32 as u32, release 1);
+bank!(WideBank, u64 as u128, release 0);
+
+fn bank_shard<S: Grouped>(hosts: &Hosts, id: u64) -> Builder<S> {
+    hosts.builder(id).cluster("bank").group(0, 4)
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_that_moves_keys_to_other_shards_is_refused() {
+    let mut cluster = Cluster::<Bank>::on(Hosts::new(3, Config::default()));
+    for id in 1..=3 {
+        cluster.start_with(id, bank_shard(&cluster, id)).await.unwrap();
+    }
+    let bank = cluster.node(cluster.leader().await).handle();
+    let accounts = (0..).filter(|account| Bank::group_of(account, 4) == Ok(0)).take(20);
+    for account in accounts.map(Some).chain([None]) {
+        bank.write(account).await.unwrap();
+    }
+    assert_eq!(cluster.node(3).handle().read(()).await, Ok(20));
+    cluster.shut_down(3).await;
+
+    // A refused start must not record its version, or the second one would pass as a restart.
+    for _ in 0..2 {
+        let wide = bank_shard::<WideBank>(&cluster, 3).start_on(cluster.environment(3)).await;
+        let error = wide.unwrap_err().to_string();
+        assert!(error.contains("group 0 of 4") && error.contains("`Grouped::key`"), "{error}");
+    }
+
+    let next = bank_shard::<NextBank>(&cluster, 3).start_on(cluster.environment(3)).await.unwrap();
+    assert_eq!(with_retries(async || next.handle().read(()).await).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_that_has_logged_foreign_keys_can_become_a_shard() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let unsharded = hosts.builder::<Bank>(1).cluster("bank-0-of-4");
+    let node = unsharded.start_on(hosts.environment(1)).await.unwrap();
+    node.handle().write_many((0..20).map(Some)).await;
+    node.shutdown().await;
+
+    let node = bank_shard::<Bank>(&hosts, 1).start_on(hosts.environment(1)).await.unwrap();
+    assert_eq!(with_retries(async || node.handle().read(()).await).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn build_that_has_logged_foreign_keys_can_be_rolled_back() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let node = bank_shard::<Bank>(&hosts, 1).start_on(hosts.environment(1)).await.unwrap();
+    node.handle().write(None).await.unwrap();
+    node.shutdown().await;
+
+    // The log has no key yet, so nothing reveals the change.
+    let node = bank_shard::<WideBank>(&hosts, 1).start_on(hosts.environment(1)).await.unwrap();
+    let is_owned = |account: &u64| WideBank::group_of(&u128::from(*account), 4) == Ok(0);
+    for account in (0..).filter(is_owned).take(20) {
+        with_retries(async || node.handle().write(Some(account)).await).await;
+    }
+    node.shutdown().await;
+
+    bank_shard::<Bank>(&hosts, 1).start_on(hosts.environment(1)).await.unwrap();
 }
 
 /// The node's threads use the global subscriber, so the node runs in a process of its own.
