@@ -51,7 +51,7 @@ impl Store {
 async fn pauses_after_checkpoints(map: Map, keys: usize) -> anyhow::Result<Vec<Duration>> {
     let dir = tempfile::tempdir()?;
     let builder = Node::<Store>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
-    let node = builder.catch_panics(true).start().await?;
+    let node = builder.start().await?;
     let store = StoreHandle::from(node.handle());
     store.fill(map, keys).await?;
 
@@ -69,7 +69,7 @@ async fn pauses_after_checkpoints(map: Map, keys: usize) -> anyhow::Result<Vec<D
 async fn measure(map: Map, keys: usize) -> anyhow::Result<()> {
     let after_checkpoint = pauses_after_checkpoints(map, keys).await?;
 
-    let cluster = MemoryCluster::<Store>::start_with(|node| node.catch_panics(true)).await?;
+    let cluster = MemoryCluster::<Store>::start().await?;
     let store = StoreHandle::from(cluster.client());
     store.fill(map, keys).await?;
 

@@ -66,7 +66,6 @@ impl RunningNode {
         };
         let mut builder = builder
             .config(config()?)
-            .catch_panics(options.mode == Mode::Strong)
             .cluster(&options.cluster)
             .data_dir(&options.dir)
             .admin(&options.admin);

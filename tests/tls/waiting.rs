@@ -38,7 +38,7 @@ async fn follower_relays_the_waits_of_a_writer() {
     const WAITERS: u64 = 600;
     let secret = Secret::generate();
     let mut cluster = TcpCluster::<Jobs>::new(3);
-    cluster.start_all(&|builder| builder.secret(secret.clone()).catch_panics(true)).await;
+    cluster.start_all(&|builder| builder.secret(secret.clone())).await;
     let leader = cluster.leader().await;
     let producer = JobsHandle::from(cluster.node(leader).handle());
     with_retries(async || producer.put(0).await).await;

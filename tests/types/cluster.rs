@@ -64,7 +64,7 @@ async fn values_survive_restarts_and_an_upgrade() {
 
 #[tokio::test(start_paused = true)]
 async fn caught_overflow_changes_nothing() {
-    let cluster = MemoryCluster::start_with(|node| node.catch_panics(true)).await.unwrap();
+    let cluster = MemoryCluster::start().await.unwrap();
     let billing = BillingHandle::from(cluster.client());
     billing.open(ID, account()).await.unwrap();
 

@@ -121,9 +121,10 @@ async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
     });
     let builder = Node::<V::Store>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
     let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers.clone()));
-    let builder =
-        builder.catch_panics(std::env::var("SIXBELLS_CATCH_PANICS").is_ok_and(|flag| flag == "1"));
     let mut builder = builder.config(with_timeouts_for(spec.link, spec.limits.config()));
+    if std::env::var("SIXBELLS_CATCH_PANICS").is_ok_and(|flag| flag == "0") {
+        builder = builder.catch_panics(false);
+    }
     if !spec.link.rtt.is_zero() {
         // The members keep their own addresses, so that a redirected client bypasses the delay.
         for (peer, addr) in (1..).zip(&spec.peers).filter(|(peer, _)| *peer != spec.id) {

@@ -198,7 +198,7 @@ async fn list_shows_what_each_method_takes_and_returns() {
 async fn an_unknown_outcome_has_its_own_exit_code_and_shows_the_key() {
     let cluster = Cluster::new(1);
     assert!(cluster.call("write reserve_slowly", 3).contains(&cluster.addrs[&1]));
-    let node = cluster.builder_of::<Tickets>(1).start().await.unwrap();
+    let node = cluster.builder_of::<Tickets>(1).catch_panics(false).start().await.unwrap();
     eventually(async || node.ready().is_ok()).await;
 
     let gate = GATE.lock();

@@ -111,6 +111,8 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
     };
     let mut builder =
         Node::<Tested>::builder(args.id).cluster(&args.cluster).log_engine(args.log).config(config);
+    // A panic must fail the test.
+    builder = builder.catch_panics(false);
     let options = args.transport_options()?;
     builder = if args.id == membership::machine_of(args.id) {
         builder.peers(args.peers.clone())

@@ -299,6 +299,7 @@ pub(crate) async fn start_with_rows(
     };
     let builder = Node::<Tested>::builder(1).cluster(&name.cluster).config(config);
     let builder = builder.peers([(1, name.address.clone())]).log_engine(name.engine);
+    let builder = builder.catch_panics(false);
     let node = builder.start_on(Environment { disk: Arc::new(disk), log, transport }).await?;
 
     let handle = node.handle();

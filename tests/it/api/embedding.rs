@@ -89,7 +89,8 @@ async fn stop_reason_says_whether_a_restart_helps() {
 
 #[tokio::test(start_paused = true)]
 async fn signal_does_not_hide_an_earlier_panic() {
-    let strong = Node::<Ledger>::in_memory().await.unwrap();
+    let cluster = Cluster::start_without_trials(1, Config::default()).await;
+    let strong = cluster.node(cluster.leader().await);
     let eventual = EventualNode::<Ledger>::in_memory().await.unwrap();
     strong.handle().write(Command::Panic).await.unwrap_err();
     eventual.handle().write(Command::Panic).await.unwrap_err();

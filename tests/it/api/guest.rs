@@ -305,8 +305,7 @@ impl Probe {
 #[tokio::test(start_paused = true)]
 async fn panic_hook_can_tell_which_panics_are_caught() {
     let mut hosts = Hosts::new(1, Config::default());
-    let builder = hosts.builder::<Probe>(1).catch_panics(true);
-    let strong = builder.start_on(hosts.environment(1)).await.unwrap();
+    let strong = hosts.start::<Probe>(1).await;
     let eventual = EventualNode::<Probe>::in_memory().await.unwrap();
 
     for probe in [strong.handle(), eventual.handle()].map(ProbeHandle::from) {

@@ -150,7 +150,9 @@ async fn every_operation_reports_the_code_of_its_cause() {
         // Only the leader is sure to panic. It may stop before a follower learns of the commit.
         let roles: &[bool] = if cause == ErrorCode::Panicked { &[true] } else { &[true, false] };
         for &is_leader in roles {
-            let cluster = Cluster::start(3, Config::default()).await;
+            let mut cluster = Cluster::new(3, Config::default());
+            cluster.catches_panics = cause != ErrorCode::Panicked;
+            cluster.start_all().await;
             let leader = cluster.leader().await;
             let id = if is_leader { leader } else { cluster.others(leader)[0] };
             cluster.increment(id, 1, 1).await.unwrap();

@@ -45,9 +45,10 @@ async fn leave_in_flight(write: impl Future<Output = Result<i64, Error>>) {
 }
 
 /// Starts three nodes whose requests time out after a second. Returns the cluster and its leader.
+/// A trial would keep a blocked command out of the log.
 async fn start() -> (Cluster, u64) {
     let config = Config { request_timeout: Duration::from_secs(1), ..Config::default() };
-    let cluster = Cluster::start(3, config).await;
+    let cluster = Cluster::start_without_trials(3, config).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 0, 1).await.unwrap();
     (cluster, leader)

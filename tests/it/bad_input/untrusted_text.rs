@@ -72,7 +72,10 @@ const PANIC_MESSAGE: &str = "as the test requested";
 #[ignore = "slow: run by .ci/run"]
 async fn a_panic_message_reaches_the_program_but_not_the_admin_port() {
     let dir = TempDir::new().unwrap();
-    let admin::AdminNode { node, http, .. } = admin::start(&dir, 1).await.remove(0);
+    let http = free_ports(1).remove(0);
+    let builder = real_time::single_node::<Ledger>(&dir).admin(&http).catch_panics(false);
+    let node = builder.start().await.unwrap();
+    with_retries(async || node.handle().write(Command::Add(1, 1)).await).await;
     node.handle().write(Command::Panic).await.unwrap_err();
     let reason = node.stopped().await;
     assert!(reason.contains(PANIC_MESSAGE), "{reason}");

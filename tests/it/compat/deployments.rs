@@ -155,6 +155,10 @@ struct Deployment {
 impl Deployment {
     /// Starts three members, which sell two seats and refuse a third.
     async fn with_sales(mode: Mode, build: Build) -> Self {
+        Self::new(mode).await.start_with_sales(build).await
+    }
+
+    async fn new(mode: Mode) -> Self {
         // Rare heartbeats make idle time cheap to simulate.
         let config = Config {
             heartbeat: Duration::from_millis(250),
@@ -162,21 +166,24 @@ impl Deployment {
             ..Config::default()
         };
         let hosts = Hosts::at_start_of_minute(3, config).await;
-        let mut cluster = Self { mode, hosts, members: BTreeMap::new() };
+        Self { mode, hosts, members: BTreeMap::new() }
+    }
+
+    async fn start_with_sales(mut self, build: Build) -> Self {
         for id in IDS {
-            cluster.start(id, build).await.unwrap();
+            self.start(id, build).await.unwrap();
         }
 
-        let shop = cluster.members[&1].handle();
+        let shop = self.members[&1].handle();
         for seat in 1..=3 {
             let buy = original::Buy { seat, discount: 10 };
             let sold = with_retries(async || shop.write_once(&seat.to_string(), buy.clone()).await);
             assert_eq!(sold.await.is_ok(), seat <= 2);
         }
         for id in IDS {
-            assert_eq!(cluster.seats_sold(id).await, 2);
+            assert_eq!(self.seats_sold(id).await, 2);
         }
-        cluster
+        self
     }
 
     async fn start_with<S: StateMachine>(
@@ -444,7 +451,9 @@ async fn new_history_is_accepted_by_continuing_from_one_member() {
 #[tokio::test(start_paused = true)]
 async fn fix_for_a_panic_starts() {
     for (mode, stop) in modes_and_stops() {
-        let mut cluster = Deployment::with_sales(mode, build::<panicking::Shop>).await;
+        let mut cluster = Deployment::new(mode).await;
+        cluster.hosts.catches_panics = false;
+        let mut cluster = cluster.start_with_sales(build::<panicking::Shop>).await;
         sleep_secs(2).await;
         let unlucky = original::Buy { seat: UNLUCKY_SEAT, discount: 0 };
         cluster.members[&1].handle().write(unlucky).await.unwrap_err();

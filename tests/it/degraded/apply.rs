@@ -25,7 +25,15 @@ fn set_cost(node: u64, cost: Duration) {
 
 /// Starts three nodes with node 1 as the leader. Counter 0 has the value 1.
 async fn start() -> Cluster {
-    let cluster = Cluster::start(3, Config::default()).await;
+    prepare(Cluster::start(3, Config::default()).await).await
+}
+
+/// Like [`start`], for a command that must enter the log although it blocks the leader's `apply`.
+async fn start_without_trials() -> Cluster {
+    prepare(Cluster::start_without_trials(3, Config::default()).await).await
+}
+
+async fn prepare(cluster: Cluster) -> Cluster {
     cluster.increment(2, 0, 1).await.unwrap();
     cluster.node(1).transfer_leadership(1).await.unwrap();
     sleep_secs(2).await;
@@ -90,7 +98,7 @@ async fn leader_with_backlog_transfers_leadership() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn blocked_leader_transfers_leadership_and_later_fails_liveness() {
-    let cluster = start().await;
+    let cluster = start_without_trials().await;
     set_cost(1, Duration::MAX);
     assert_eq!(cluster.increment(2, 0, 1).await, Ok(2));
     sleep_secs(50).await;
@@ -105,7 +113,7 @@ async fn blocked_leader_transfers_leadership_and_later_fails_liveness() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn command_that_is_slow_everywhere_causes_no_transfer_or_restart() {
-    let cluster = start().await;
+    let cluster = start_without_trials().await;
     let term = cluster.status(1).term;
     for (node, seconds) in [(1, 70), (2, 63), (3, 66)] {
         set_cost(node, Duration::from_secs(seconds));
@@ -161,7 +169,7 @@ async fn long_replay_is_not_diagnosed_as_a_hang() {
 
 #[tokio::test(start_paused = true)]
 async fn why_accounts_for_a_missing_voter_while_apply_is_blocked() {
-    let mut cluster = start().await;
+    let mut cluster = start_without_trials().await;
     cluster.crash(3).await;
     set_cost(1, Duration::MAX);
     set_cost(2, Duration::MAX);

@@ -53,7 +53,9 @@ async fn assert_served_during(
     request: impl AsyncFn(&Client<Gated>),
 ) {
     let config = Config { threads: 4, ..real_time::stable_leader_config() };
-    let cluster = TcpCluster::<Gated>::start(3, config).await;
+    let mut cluster = TcpCluster::<Gated>::with_config(3, config);
+    // A trial would reach the gate first, and on a thread that is no worker.
+    cluster.start_all(&|builder| builder.catch_panics(false)).await;
     let clients = join_all([(); 5].map(|()| cluster.client())).await;
     for client in &clients {
         client.write(false).await.unwrap();

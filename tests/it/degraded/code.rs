@@ -126,7 +126,8 @@ async fn query_that_waits_for_slow_apply_is_not_reported() {
 #[tokio::test]
 async fn local_reads_wait_for_slow_apply_without_blocking_the_caller() {
     let dir = TempDir::new().unwrap();
-    let node = real_time::single_node::<Slow>(dir.path()).start().await.unwrap();
+    let builder = real_time::single_node::<Slow>(dir.path()).catch_panics(false);
+    let node = builder.start().await.unwrap();
     let handle = node.handle();
     handle.write(Command::Add).await.unwrap();
     assert_eq!(handle.read_within(real_time::TIMEOUT, 0).await, Ok(1));
@@ -191,7 +192,8 @@ impl StateMachine for Racing {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apply_that_starts_during_a_local_read_does_not_block_the_caller() {
     let dir = TempDir::new().unwrap();
-    let node = real_time::single_node::<Racing>(dir.path()).start().await.unwrap();
+    let builder = real_time::single_node::<Racing>(dir.path()).catch_panics(false);
+    let node = builder.start().await.unwrap();
     let handle = node.handle();
     handle.write(()).await.unwrap();
 
@@ -282,7 +284,9 @@ impl StateMachine for Meeting {
 /// sends together must run concurrently.
 #[tokio::test]
 async fn scan_blocks_neither_writes_nor_other_scans() {
-    let cluster = TcpCluster::<Meeting>::start(1, real_time::config()).await;
+    let mut cluster = TcpCluster::<Meeting>::new(1);
+    // A trial would count each command twice.
+    cluster.start_all(&|builder| builder.catch_panics(false)).await;
     let client = cluster.client().await;
     client.write(1).await.unwrap();
 

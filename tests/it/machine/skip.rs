@@ -1,4 +1,5 @@
-//! Tests the report of a panic in `apply`, and skipping the command that caused it.
+//! Tests the report of a panic in `apply` with `catch_panics(false)`, and skipping the command that
+//! caused it.
 
 use std::{
     assert_matches,
@@ -78,6 +79,7 @@ impl Cluster<List> {
     /// Starts three nodes that have applied `Push(1)`. Node 1 is the leader.
     async fn with_one_item() -> Self {
         let mut cluster = Self::on(Hosts::new(3, Config::default()));
+        cluster.catches_panics = false;
         cluster.restart("").await;
         with_retries(async || cluster.handle(1).write_once("first", Push(1)).await).await;
         cluster.nodes[&1].transfer_leadership(1).await.unwrap();
@@ -324,7 +326,7 @@ async fn a_panic_during_the_replay_fails_the_start_at_once() {
 #[tokio::test]
 async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = single_node::<List>(dir.path().join("original"));
+    let builder = single_node::<List>(dir.path().join("original")).catch_panics(false);
     let node = builder.clone().start().await.unwrap();
     with_retries(async || node.handle().write_once("first", Push(TABLE_MIN)).await).await;
     node.snapshot().await.unwrap();
@@ -337,7 +339,8 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     assert_matches!(malformed, Err(StartError::Config(_)));
 
     let backup = dir.path().join("backup");
-    let restored = single_node::<List>(dir.path().join("restored")).restore(&backup);
+    let restored =
+        single_node::<List>(dir.path().join("restored")).catch_panics(false).restore(&backup);
     for builder in [builder.clone().skip_command(skip), builder, restored] {
         let node = builder.start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, [TABLE_MIN]);
@@ -359,6 +362,7 @@ async fn skips_of_every_release_are_readable() {
         let mut skip = String::new();
         for bug in [900, 901] {
             let node = single_node::<List>(dir.path().join("skip"))
+                .catch_panics(false)
                 .skip_command(skip)
                 .start()
                 .await
@@ -379,7 +383,7 @@ async fn skips_of_every_release_are_readable() {
     for file in files {
         let dir = tempfile::tempdir().unwrap();
         tar::unpack(&file, dir.path());
-        let builder = single_node::<List>(dir.path().join("skip"));
+        let builder = single_node::<List>(dir.path().join("skip")).catch_panics(false);
 
         let reason = match builder.clone().start().await {
             Ok(node) => {

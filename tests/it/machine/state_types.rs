@@ -218,6 +218,7 @@ async fn shared_state_may_be_large_or_have_tables_or_no_snapshot() {
 #[tokio::test(start_paused = true)]
 async fn large_shared_state_can_skip_a_command() {
     let mut hosts = Hosts::new(1, Config::default());
+    hosts.catches_panics = false;
     let node = hosts.start::<Machine<false>>(1).await;
     with_retries(async || node.handle().write(Command::Pad).await).await;
     node.handle().write(Command::Deposit).await.unwrap();

@@ -90,7 +90,7 @@ impl StateMachine for Db {
     }
 }
 
-/// Three nodes with `catch_panics`, whose files are on a real disk.
+/// Three nodes whose files are on a real disk.
 struct Deployment {
     cluster: Cluster<Db>,
     dir: TempDir,
@@ -103,25 +103,17 @@ impl Deployment {
         let mut hosts = Hosts::new(3, Config::default());
         hosts.use_real_disks(dir.path());
         let mut this = Self { cluster: Cluster::on(hosts), dir };
-        this.start_nodes().await;
+        this.cluster.start_all().await;
         this.write(Command::Set(1, "one".into())).await;
         this.churn(1).await;
         this
-    }
-
-    async fn start_nodes(&mut self) {
-        for id in 1..=3 {
-            let builder = self.cluster.builder(id).catch_panics(true);
-            let node = builder.start_on(self.cluster.environment(id)).await.unwrap();
-            self.cluster.nodes.insert(id, node);
-        }
     }
 
     async fn restart(&mut self) {
         for id in 1..=3 {
             self.cluster.shut_down(id).await;
         }
-        self.start_nodes().await;
+        self.cluster.start_all().await;
     }
 
     async fn write(&self, command: Command) {
@@ -222,7 +214,7 @@ async fn kept_clone_stays_readable_and_raises_a_warning_until_it_is_dropped() {
 /// Starts a node on real threads, with flushed tables and a short limit for its trials.
 async fn start_impatient_node(dir: &TempDir) -> Node<Db> {
     let config = Config { request_timeout: Duration::from_secs(2), ..real_time::config() };
-    let node = single_node(dir).config(config).catch_panics(true).start().await.unwrap();
+    let node = single_node(dir).config(config).start().await.unwrap();
     with_retries(async || node.handle().write(Command::Set(1, "one".into())).await).await;
     churn(&node).await;
     node

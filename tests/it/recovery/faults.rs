@@ -7,12 +7,13 @@ use sixbells::{Config, Error, Role};
 
 use crate::support::{Cluster, Command, eventually, sleep_secs};
 
-/// A command that panics in `apply` is already committed, so it stops every node that learns of the
-/// commit, including the next leader. The cluster stays down until the command is skipped or a
-/// fix is deployed. The last node may never learn of the commit, but it has no quorum.
+/// Without `catch_panics`, a command that panics in `apply` is already committed, so it stops every
+/// node that learns of the commit, including the next leader. The cluster stays down until the
+/// command is skipped or a fix is deployed. The last node may never learn of the commit, but it has
+/// no quorum.
 #[tokio::test(start_paused = true)]
 async fn state_machine_panic_stops_every_leader() {
-    let mut cluster = Cluster::start(3, Config::default()).await;
+    let mut cluster = Cluster::start_without_trials(3, Config::default()).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
     cluster.converged_value(1).await;

@@ -111,6 +111,15 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Self::start`], with `catch_panics(false)`, so that a command that panics or hangs
+    /// enters the log.
+    pub(crate) async fn start_without_trials(size: u64, config: Config) -> Self {
+        let mut cluster = Self::new(size, config);
+        cluster.catches_panics = false;
+        cluster.start_all().await;
+        cluster
+    }
+
     /// Adds `n` to the counter `key` through `node`, and returns the new value.
     pub(crate) async fn increment(&self, node: u64, key: u64, n: i64) -> Result<i64, Error> {
         self.nodes[&node].handle().write(Command::Add(key, n)).await

@@ -87,6 +87,8 @@ pub(crate) struct Hosts {
     pub(crate) network: MemoryNetwork,
     pub(crate) storage: BTreeMap<u64, NodeStorage>,
     pub(crate) config: Config,
+    /// If `false`, the nodes that start from now on have `catch_panics(false)`.
+    pub(crate) catches_panics: bool,
     /// Wraps the transport of each node that starts from now on, to inject network faults.
     pub(crate) wrap_transport: WrapTransport,
     /// Wraps the disk of each node that starts from now on, to inject disk faults.
@@ -101,6 +103,7 @@ impl Hosts {
             network: MemoryNetwork::default(),
             storage: (1..=size).map(|id| (id, NodeStorage::default())).collect(),
             config,
+            catches_panics: true,
             wrap_transport: Arc::new(|_, transport| transport),
             wrap_disk: Box::new(|_, disk| Arc::new(disk)),
             size,
@@ -118,7 +121,10 @@ impl Hosts {
 
     /// Returns a builder, which lists the peers only if `id` is a founder.
     pub(crate) fn builder<S: StateMachine>(&self, id: u64) -> Builder<S> {
-        let builder = Node::builder(id).config(self.config.clone());
+        let mut builder = Node::builder(id).config(self.config.clone());
+        if !self.catches_panics {
+            builder = builder.catch_panics(false);
+        }
         if id > self.size {
             return builder;
         }

@@ -1,8 +1,8 @@
 //! The `waiting` command, which compares watches and a contended lock with etcd's.
 //!
 //! Each sample runs on a new cluster, and the order of the systems alternates between rounds. Both
-//! systems get the same number of clients, which start at the same members. sixbells runs with
-//! `catch_panics`, and otherwise both have their default settings.
+//! systems get the same number of clients, which start at the same members. Both have their
+//! default settings.
 //!
 //! Two differences are inherent. An etcd client is one connection, whereas a sixbells client needs
 //! one for every 512 watches. A sixbells client also moves to the leader when it writes, so

@@ -66,7 +66,6 @@ pub(crate) async fn serve(Spec { index, dir, addrs }: &Spec) -> anyhow::Result<(
         .data_dir(dir)
         .listen(addrs[*index].clone())
         .peers((1..).zip(addrs.clone()))
-        .catch_panics(true)
         .start()
         .await?;
     let store = StoreHandle::from(node.handle());

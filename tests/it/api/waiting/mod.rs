@@ -1,4 +1,4 @@
-//! Tests the two hints about waiting, on three nodes with `catch_panics`.
+//! Tests the two hints about waiting, on three nodes.
 
 mod fairness;
 mod idle;
@@ -202,11 +202,7 @@ impl Service {
         });
 
         let mut cluster = Cluster::on(hosts);
-        for id in 1..=3 {
-            let builder = cluster.builder(id).catch_panics(true);
-            let node = builder.start_on(cluster.environment(id)).await.unwrap();
-            cluster.nodes.insert(id, node);
-        }
+        cluster.start_all().await;
         let leader = cluster.leader().await;
         let ids = [vec![leader], cluster.others(leader)].concat();
         let service = Self { cluster, faults, ids };

@@ -1,5 +1,5 @@
-//! A cluster whose members run different builds. In strong mode, they are self-healing replicas
-//! with `catch_panics`, as the manual recommends.
+//! A cluster whose members run different builds. In strong mode, they are self-healing replicas,
+//! as the manual recommends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,8 +64,7 @@ pub(super) fn start<S: StateMachine>(
     let mut builder = match mode {
         Mode::Strong => Node::<S>::replica((1..=size).map(addr))
             .advertise(addr(id))
-            .heal_interval(Duration::ZERO)
-            .catch_panics(true),
+            .heal_interval(Duration::ZERO),
         Mode::Eventual => Node::<S>::builder(id).peers((1..=size).map(|id| (id, addr(id)))),
     };
     if let Some(backup) = backup {

@@ -69,8 +69,7 @@ async fn a_rejection_is_not_blamed_on_an_earlier_stuck_call() {
 async fn a_panic_that_needed_a_rejected_command_is_not_reported() {
     static IS_SLOW: AtomicBool = AtomicBool::new(false);
     let mut hosts = Hosts::new(1, Config::default());
-    let builder = hosts.builder::<List>(1).catch_panics(true);
-    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let node = hosts.start::<List>(1).await;
     let handle = node.handle();
     handle.write_many(vec![Counted(5); 100]).await;
     set_copy_cost_hook(Some(|_| {

@@ -9,8 +9,7 @@ const RAN_TOO_LONG: &str = "ran for longer than";
 #[tokio::test]
 async fn a_command_whose_trial_does_not_end_is_refused() {
     let mut hosts = Hosts::new(1, Config::default());
-    let builder = hosts.builder::<List>(1).catch_panics(true);
-    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let node = hosts.start::<List>(1).await;
     node.handle().write(Push(1)).await.unwrap();
     let _blocked = GATE.lock().await;
 
@@ -101,8 +100,7 @@ async fn an_endless_command_pauses_writes_once() {
 #[tokio::test(start_paused = true)]
 async fn a_stuck_leader_hands_over_to_a_voter_with_the_setting() {
     let mut cluster = Cluster::catching_panics().await;
-    cluster.crash(2).await;
-    cluster.start_node(2).await;
+    cluster.restart_without_trials(2).await;
     cluster.assert_all_have(&[1]).await;
 
     cluster.at(1).write(EndlessIfOdd(9)).await.unwrap_err();
@@ -114,8 +112,7 @@ async fn a_stuck_leader_hands_over_to_a_voter_with_the_setting() {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_due_leaves_two_threads_at_most() {
     let mut hosts = Hosts::new(1, Config::default());
-    let builder = hosts.builder::<List>(1).catch_panics(true);
-    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let node = hosts.start::<List>(1).await;
     node.handle().write(Push(HANGS_DUE)).await.unwrap();
     node.handle().write(Command::PanicInTick(1_000)).await.unwrap();
     IS_DUE_BLOCKED.store(true, Ordering::Relaxed);
@@ -131,8 +128,7 @@ async fn a_blocked_due_leaves_two_threads_at_most() {
 #[tokio::test(start_paused = true)]
 async fn two_stuck_calls_suspend_their_method_but_no_other() {
     let mut hosts = Hosts::new(1, Config::default());
-    let builder = hosts.builder::<List>(1).catch_panics(true);
-    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let node = hosts.start::<List>(1).await;
     let handle = node.handle();
     handle.write(Push(1)).await.unwrap();
 
@@ -174,8 +170,7 @@ fn a_blocked_log_writer_does_not_prolong_the_pause() {
 
     runtime.block_on(async {
         let mut hosts = Hosts::new(1, Config::default());
-        let builder = hosts.builder::<List>(1).catch_panics(true);
-        let node = builder.start_on(hosts.environment(1)).await.unwrap();
+        let node = hosts.start::<List>(1).await;
         node.handle().write(Push(1)).await.unwrap();
         node.handle().write(EndlessIfOdd(9)).await.unwrap_err();
         node.handle().write(Push(2)).await.unwrap();

@@ -70,8 +70,7 @@ async fn no_command_is_blamed_if_tick_makes_due_panic() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_the_setting_fires_the_timer_that_panics() {
     let mut cluster = Cluster::catching_panics().await;
-    cluster.crash(2).await;
-    cluster.start_node(2).await;
+    cluster.restart_without_trials(2).await;
     lead_with(cluster.node(1)).await;
     cluster.at(1).write(Command::PanicInTick(0)).await.unwrap();
 

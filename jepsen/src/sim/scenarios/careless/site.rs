@@ -275,7 +275,7 @@ impl Site {
     ) -> Result<Node<Journal>, StartError> {
         let environment = environment(host, address(host), disk, self.network.clone(), None)?;
         let builder = builder.cluster(CLUSTER).listen(address(host)).simulate_executable(0);
-        builder.start_with::<SimRuntime>(environment).await
+        builder.catch_panics(false).start_with::<SimRuntime>(environment).await
     }
 
     /// Handles the end of a process. `exit` is `None` if it died during a disk operation.
