@@ -20,8 +20,12 @@ use futures_util::stream::{Stream, StreamExt, unfold};
 use super::{
     Handle,
     backend::{decode_response, versioned_command},
+    fenced::FencedBackend,
 };
-use crate::{encoding::payload::Payload, error::Error, machine::StateMachine, runtime::BoxFuture};
+use crate::{
+    command::proposal::IdempotencyKey, encoding::payload::Payload, error::Error,
+    machine::StateMachine, runtime::BoxFuture,
+};
 
 /// The leadership operations of a strong-mode node, independent of its runtime type.
 pub(crate) trait LeadershipBackend: Send + Sync {
@@ -39,6 +43,7 @@ pub(crate) trait LeadershipBackend: Send + Sync {
     fn write_as_leader<'a>(
         &'a self,
         guard: &'a TermGuard,
+        key: Option<IdempotencyKey>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>>;
 }
@@ -146,13 +151,20 @@ impl<S: StateMachine> Lead<S> {
         handle: Handle<S>,
         run: &LeaderTaskRun,
     ) -> Self {
-        Self { node, term_guard: run.term_guard(), fencing_token: run.fencing_token, handle }
+        let term_guard = run.term_guard();
+        let handle = Handle::new(Arc::new(FencedBackend {
+            node: handle.backend,
+            leadership: node.clone(),
+            term_guard: term_guard.clone(),
+        }));
+        Self { node, term_guard, fencing_token: run.fencing_token, handle }
     }
 
-    /// Returns this node's [`Handle`], for the task's reads and watches.
+    /// Returns a [`Handle`] whose writes are fenced to this run of the task, and fail like
+    /// [`write`](Self::write). Its reads and watches keep working after the run has ended.
     ///
-    /// **Its writes are not fenced.** They are forwarded to the next leader, and can be applied
-    /// after this run has ended. Use [`write`](Self::write) instead.
+    /// Its [`write_many`](Handle::write_many) sends one command at a time. For a write that must
+    /// outlive the run, use [`Node::handle`](crate::Node::handle).
     pub fn handle(&self) -> Handle<S> {
         self.handle.clone()
     }
@@ -242,9 +254,7 @@ impl<S: StateMachine> Lead<S> {
     /// `Unknown`, the command may have been applied, but cannot be applied once the next run has
     /// started.
     pub async fn write(&self, command: S::Command) -> Result<S::Response, Error> {
-        decode_response(
-            &self.node.write_as_leader(&self.term_guard, &versioned_command::<S>(&command)).await?,
-        )
+        decode_response(&self.handle.backend.write(None, &versioned_command::<S>(&command)).await?)
     }
 }
 

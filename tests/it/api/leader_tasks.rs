@@ -308,7 +308,7 @@ async fn leader_task_restarts_after_cancelled_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handle_of_a_leader_task_is_not_fenced() {
+async fn handle_of_a_leader_task_is_fenced() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let tracker = &TaskTracker::default();
@@ -316,14 +316,29 @@ async fn handle_of_a_leader_task_is_not_fenced() {
 
     let scenario = async {
         let lead = tracker.wait_for_task(leader).await;
-        assert_eq!(lead.write(Command::Add(7, 1)).await, Ok(1));
-        assert_eq!(lead.handle().read(7).await, Ok(1));
+        let handle = lead.handle();
+        let add = || Command::Add(7, 1);
+        assert_eq!(handle.write(add()).await, Ok(1));
+        for _ in 0..2 {
+            assert_eq!(handle.write_once_checked("first", add()).await, Ok(2));
+        }
+        assert_eq!(handle.write_many([add(), add()]).await, [Ok(3), Ok(4)]);
 
         cluster.node(leader).transfer_leadership(cluster.others(leader)[0]).await.unwrap();
 
-        let fenced = lead.write(Command::Add(7, 10)).await;
-        assert_matches!(fenced, Err(Error::NotLeader { .. }));
-        assert_eq!(lead.handle().write(Command::Add(7, 1)).await, Ok(2));
+        let batch = handle.write_many([add(), add()]).await;
+        assert_matches!(batch[..], [Err(Error::NotLeader { .. }), Err(Error::Unavailable(_))]);
+        for fenced in [
+            lead.write(add()).await,
+            handle.write(add()).await,
+            handle.write_once_checked("second", add()).await,
+            handle.prepare(add()).await,
+        ] {
+            assert_matches!(fenced, Err(Error::NotLeader { .. }));
+        }
+        assert_eq!(handle.read(7).await, Ok(4));
+        assert_eq!(handle.watch(7).next().await, Ok(4));
+        assert_eq!(cluster.node(leader).handle().write(add()).await, Ok(5));
     };
     assert!(matches!(select(pin!(task), pin!(scenario)).await, Either::Right(_)));
 }

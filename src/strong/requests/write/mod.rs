@@ -257,6 +257,7 @@ impl<R: Runtime> WriteService<R> {
         self: &Arc<Self>,
         request_id: RequestId,
         term_guard: &TermGuard,
+        key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
         require_runtime::<R>()?;
@@ -265,14 +266,20 @@ impl<R: Runtime> WriteService<R> {
         // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
 
-        // There is only one attempt, so the permit is never revoked.
-        let resend = &ResendPermit::default();
-        let command = &command;
-        let send = |sequence: SequenceGuard| async move {
-            let proposal = Proposal::new(request_id, sequence.proposal_kind(), command);
+        let propose = |proposal| async move {
             self.proposer.propose(term_guard, proposal, deadline).await?.into_response()
         };
-        let response = self.session.write(resend, || self.reserve_sequence(deadline), send).await;
+        let response = if let Some(key) = key {
+            propose(key.proposal(request_id, self.ctx.config.keys_max, &command)).await
+        } else {
+            // There is only one attempt, so the permit is never revoked.
+            let resend = &ResendPermit::default();
+            let command = &command;
+            let send = |sequence: SequenceGuard| async move {
+                propose(Proposal::new(request_id, sequence.proposal_kind(), command)).await
+            };
+            self.session.write(resend, || self.reserve_sequence(deadline), send).await
+        };
 
         audit::log_local_write(request_id, &response);
         response.map_err(|error| error.with_request_id(request_id))
