@@ -17,10 +17,19 @@ use crate::types::time::Time;
 /// interval longer than its period.
 const SAMPLES_PER_PERIOD: u32 = 64;
 
+/// Returns when the sample from `sampled_at` expires. A sample covers the keys of one interval, so
+/// it expires when the last of them does.
+pub(crate) fn sample_expiry(sampled_at: Time, period: Duration) -> Time {
+    sampled_at + period + period / SAMPLES_PER_PERIOD
+}
+
 /// The minimum retention period of idempotency keys, and their memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyRetention {
     pub(crate) period: Duration,
+    /// Unlimited, except in entries from `7095c113` and earlier builds. A member measures this
+    /// against its own responses, so a limit makes different application versions evict different
+    /// keys.
     pub(crate) bytes_max: u64,
 }
 
@@ -54,10 +63,11 @@ impl ExpiryIndex {
     /// Records that position `position` was applied at `now`. Returns the first position whose key
     /// is still within the retention period `period`; earlier keys may be evicted.
     pub(crate) fn advance(&mut self, position: u64, now: Time, period: Duration) -> u64 {
-        // A sample covers the keys of one interval, so it expires when the last of them does.
-        while self.0.front().is_some_and(|(_, sampled_at)| {
-            *sampled_at + period + period / SAMPLES_PER_PERIOD <= now
-        }) {
+        while self
+            .0
+            .front()
+            .is_some_and(|(_, sampled_at)| sample_expiry(*sampled_at, period) <= now)
+        {
             self.0.pop_front();
         }
         if self
@@ -70,9 +80,11 @@ impl ExpiryIndex {
         self.0.front().map_or(position, |(first, _)| *first)
     }
 
-    /// Returns when the oldest sample expires, which makes more keys evictable.
-    pub(crate) fn next_expiry(&self, period: Duration) -> Option<Time> {
-        self.0.front().map(|(_, sampled_at)| *sampled_at + period + period / SAMPLES_PER_PERIOD)
+    /// Returns the time of the oldest sample, unless the key at `position` precedes it and so may be
+    /// evicted. Otherwise the key is retained at least until [that sample expires](sample_expiry).
+    pub(crate) fn retained_since(&self, position: u64) -> Option<Time> {
+        let (retain_from, sampled_at) = *self.0.front()?;
+        (position >= retain_from).then_some(sampled_at)
     }
 }
 
@@ -91,7 +103,8 @@ mod tests {
             assert!(retain_from <= position.saturating_sub(600), "{retain_from} of {position}");
             assert!(retain_from + 630 >= position, "{retain_from} of {position}");
             peak_samples = peak_samples.max(expiry.0.len());
-            assert!(expiry.next_expiry(minute).is_some_and(|next| next > now));
+            assert!(sample_expiry(expiry.retained_since(retain_from).unwrap(), minute) > now);
+            assert!(retain_from == 0 || expiry.retained_since(retain_from - 1).is_none());
         }
         let later = Time::from_millis(400_000);
         assert_eq!(expiry.advance(3_000, later, minute), 3_000, "all keys have expired");

@@ -27,7 +27,7 @@ mod out_of_order;
 
 pub(crate) use self::out_of_order::stable_session_id;
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -101,7 +101,8 @@ fn key_entry_bytes(key: &[u8], response: &[u8]) -> u64 {
 pub(crate) struct KeyEviction {
     /// Keys at or after this position are never evicted, however many there are.
     pub(crate) retain_from: u64,
-    /// Older keys are evicted while all keys together exceed this size.
+    /// Older keys are evicted while all keys together exceed this size. Only old entries limit it;
+    /// see [`KeyRetention`](super::key_expiry::KeyRetention).
     pub(crate) bytes_max: u64,
 }
 
@@ -335,6 +336,18 @@ impl SessionTable {
     /// Returns the estimated memory use of the keys.
     pub(crate) fn keys_bytes(&self) -> u64 {
         self.keys_bytes
+    }
+
+    /// Returns the position and estimated memory use of each key from `from` on, oldest first.
+    pub(crate) fn key_sizes(&self, from: Bound<u64>) -> impl Iterator<Item = (u64, u64)> {
+        self.keys_by_age.range((from, Bound::Unbounded)).filter_map(|(position, key)| {
+            Some((*position, key_entry_bytes(key, &self.keys.get(key)?.response)))
+        })
+    }
+
+    /// Returns the position of the oldest key.
+    pub(crate) fn oldest_key_position(&self) -> Option<u64> {
+        self.keys_by_age.get_min().map(|(position, _)| *position)
     }
 
     /// Returns whether the table contains this session.

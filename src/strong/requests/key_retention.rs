@@ -1,6 +1,8 @@
 //! Decides which idempotency keys the members may evict, and refuses a new key if there is no room.
 //!
 //! The leader writes its limits into each keyed proposal, so that all members evict the same keys.
+//! It turns its byte limit into a count, because a response's size depends on the application
+//! version. The count is based on the applied keys, so the writes in flight can exceed the limit.
 //!
 //! A key that was first used while timers were paused looks older than it is. So the limits depend on
 //! what the leader [knows of a recent pause](RecentPause):
@@ -17,13 +19,13 @@
 
 use crate::{
     command::{
-        key_expiry::KeyRetention,
+        key_expiry::{KeyRetention, sample_expiry},
         proposal::{Proposal, ProposalKind},
     },
     config::Config,
     error::{Error, overloaded},
     runtime::Runtime,
-    strong::{context::NodeContext, shared::stale_entries::RecentPause},
+    strong::{context::NodeContext, raft::state::StateSummary, shared::stale_entries::RecentPause},
 };
 
 /// The limits on all keys together.
@@ -63,10 +65,7 @@ pub(super) fn attach<R: Runtime>(
     };
 
     let Config { keys_time: time, keys_bytes_max: bytes, .. } = *ctx.config;
-    let (full_until, used_bytes, applied) = ctx
-        .state
-        .with_cached_summary(|state| (state.keys_full_until, state.keys_bytes, state.applied()))?;
-
+    let applied = ctx.state.with_cached_summary(StateSummary::applied)?;
     let now_us = ctx.uptime.now_us();
     let pause = if ctx.catches_panics {
         ctx.stale_entries.recent_pause(applied.map_or(0, |id| id.index), now_us)
@@ -75,9 +74,13 @@ pub(super) fn attach<R: Runtime>(
     };
     let limits = Limits::new(&ctx.config, pause);
 
-    // `full_until` is the cluster time at which keys will expire and make room again.
+    let (used_bytes, count_within_bytes, retained_since) =
+        ctx.state.with_cached_summary(|state| {
+            let sizes = &state.key_sizes;
+            (sizes.total(), sizes.count_within(limits.evict_at_bytes), state.keys_retained_since)
+        })?;
     let cannot_evict = matches!(pause, RecentPause::Seen { .. })
-        || full_until.is_some_and(|until| ctx.clock.peek(now_us) < until);
+        || retained_since.is_some_and(|since| ctx.clock.peek(now_us) < sample_expiry(since, time));
     let is_full = cannot_evict && used_bytes > limits.refuse_at_bytes;
     // A retry with a known key uses no additional space.
     if is_full && !ctx.state.with_state(|state| state.has_idempotency_key(key))? {
@@ -92,6 +95,7 @@ pub(super) fn attach<R: Runtime>(
         ));
     }
 
-    let proposal = proposal.with_limits(ctx.config.sessions_max, limits.evict_at_count);
-    Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: limits.evict_at_bytes }))
+    let keys_max = limits.evict_at_count.min(count_within_bytes.unwrap_or(u64::MAX));
+    let proposal = proposal.with_limits(ctx.config.sessions_max, keys_max);
+    Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: u64::MAX }))
 }

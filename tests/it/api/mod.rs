@@ -7,6 +7,7 @@ mod failover;
 mod guest;
 mod http;
 mod json_oracle;
+mod key_eviction;
 mod leader_tasks;
 mod load_balancer;
 mod memory_cluster;
