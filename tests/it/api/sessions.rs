@@ -10,7 +10,7 @@ use sixbells::{
     transport::{Kind, Lane, Peer},
 };
 
-use crate::support::{Cluster, Command, EventualCluster, addr, sleep_secs};
+use crate::support::{Cluster, Command, EventualCluster, Ledger, addr, sleep_secs};
 
 /// Runs 200 concurrent increments across all nodes. A lost or duplicated write would show up as a
 /// repeated or missing sum.
@@ -53,7 +53,7 @@ async fn idempotency_key_deduplicates_across_nodes_and_failover() {
     };
     let (a, b) = join(pay(others[0], 10), pay(others[1], 10)).await;
     assert_eq!((&a, &b), (&Ok(10), &Ok(10)));
-    assert_eq!(pay(leader, 99).await, Ok(10), "a reused key returns the first response");
+    assert_eq!(pay(leader, 10).await, Ok(10));
     cluster.increment(leader, 1, 5).await.unwrap();
     cluster.crash(leader).await;
     let survivor = cluster.node(others[0]).handle();
@@ -85,13 +85,31 @@ async fn checked_key_rejects_different_command_across_snapshots_and_restarts() {
 
     cluster.leader().await;
     for node in 1..=3 {
-        let handle = cluster.node(node).handle();
-        let unchecked = join_all((0..3).map(|_| handle.write_once("1", Command::Add(1, 70))));
+        // The previous release can send a key without asking for the check.
+        let client = cluster.client::<Ledger>();
+        let unchecked = join_all(
+            (0..3).map(|_| client.write_as::<Ledger>(Some(b"1".to_vec()), Command::Add(1, 70))),
+        );
         let (same, other, unchecked) =
             tokio::join!(pay(&cluster, node, 500), pay(&cluster, node, 70), unchecked);
         assert_eq!((same, other, unchecked), (Ok(500), reused, vec![Ok(500); 3]));
     }
     assert_eq!(cluster.converged_value(1).await, 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_that_was_stored_unchecked_deduplicates_and_rejects_a_different_command() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    cluster.leader().await;
+    let client = cluster.client::<Ledger>();
+    let unchecked = client.write_as::<Ledger>(Some(b"order".to_vec()), Command::Add(1, 5));
+    assert_eq!(unchecked.await, Ok(5));
+
+    assert_eq!(client.write_once_checked("order", Command::Add(1, 5)).await, Ok(5));
+    let other = client.write_once_checked("order", Command::Add(1, 900)).await;
+
+    assert_eq!(other.unwrap_err().refusal(), Some(Refusal::KeyReused));
+    assert_eq!(cluster.converged_value(1).await, 5);
 }
 
 #[tokio::test(start_paused = true)]

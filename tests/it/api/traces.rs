@@ -71,14 +71,13 @@ async fn write_after_a_timeout_in_the_same_trace_is_applied() {
     let mut counter = 0;
     for (caller, handle) in callers {
         handle.write(Command::Add(0, 1)).await.unwrap();
-        for method in ["write", "write_once", "write_once_checked"] {
+        for method in ["write", "write_once_checked"] {
             counter += 1;
             let write = async |amount| {
                 let key = format!("{counter}/{amount}");
                 let command = Command::Add(counter, amount);
                 match method {
                     "write" => handle.write(command).await,
-                    "write_once" => handle.write_once(key, command).await,
                     _ => handle.write_once_checked(key, command).await,
                 }
             };

@@ -208,8 +208,9 @@ async fn schema_can_evolve() {
     let pay = second::Word::Pay { to: 7, amount: 5, memo: None };
     let close = second::Word::Close(3);
     assert_eq!(new.handle().read(None).await.unwrap(), [pay.clone(), close.clone()]);
-    let retry = new.handle().write_once("close", second::Word::Open(1)).await;
+    let retry = new.handle().write_once("close", close.clone()).await;
     assert_eq!(retry.unwrap(), close, "the response recorded by the old version");
+    assert_eq!(new.handle().read(None).await.unwrap(), [pay, close], "the retry is deduplicated");
     // A client that has not been upgraded yet still works.
     let client = client::<First>(&new).await;
     let word = first::Word::Close(4);

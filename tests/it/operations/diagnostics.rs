@@ -123,7 +123,7 @@ async fn eventual_node_reports_and_rebuilds_corrupt_snapshot() {
     assert!(causes(&cluster.nodes[&3].why().await).contains(&Cause::DamagedDisk));
 }
 
-/// Repeating an idempotency key is the intended use of `write_once`.
+/// Repeating an idempotency key is the intended use of `write_once_checked`.
 #[tokio::test(start_paused = true)]
 async fn repeated_idempotency_keys_are_not_reported_as_retry_storm() {
     let cluster = Cluster::start(1, Config::default()).await;

@@ -16,7 +16,9 @@ use super::{Plan, variation};
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Method {
     Write,
+    /// `write_once_checked`, always with a new key.
     WriteOnce,
+    /// `write_once_checked`, sometimes with a key that a different command has used.
     WriteOnceChecked,
     WriteMany,
     WriteAs,

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Mode, StateMachine, runtime::AsyncRuntime};
+use sixbells::{Config, Mode, Refusal, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
     generator::{Op, OpResult, Suite},
@@ -113,14 +113,17 @@ pub(crate) async fn replay_after_restore<S: StateMachine>(
     clients: &mut Clients<S>,
     keys: &[AcknowledgedKey],
 ) -> Result<(), String> {
-    // A known key gets the stored response, whatever the command.
+    // Any command will do: a known key either returns the stored response, or is rejected as reused.
     let command = next_command(&mut *(suite.generator)(), &mut SmallRng::seed_from_u64(0));
     let Some(command) = command else { return Ok(()) };
     let client = clients.new_client(&cluster.all(), RoutingPolicy::Sticky).primary_client();
     let write = async |number| {
         let write = Numbered::<S> { number, command: command.clone() };
         eventually("a write with a key has not succeeded", async || {
-            client.write_once(key_of(number), write.clone()).await.ok()
+            match client.write_once_checked(key_of(number), write.clone()).await {
+                Err(error) if error.refusal() != Some(Refusal::KeyReused) => None,
+                _ => Some(()),
+            }
         })
         .await
     };

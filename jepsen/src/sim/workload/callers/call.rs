@@ -149,8 +149,7 @@ impl Call {
             (Method::WriteMany, _) => {
                 return on_either!(caller.write_many(self.commands.clone()).await);
             }
-            (Method::WriteOnce, _) => on_either!(caller.write_once(key, command).await),
-            (Method::WriteOnceChecked, _) => {
+            (Method::WriteOnce | Method::WriteOnceChecked, _) => {
                 on_either!(caller.write_once_checked(key, command).await)
             }
             (Method::WriteAs, Caller::Client(client)) => {

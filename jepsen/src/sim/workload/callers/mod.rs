@@ -167,8 +167,8 @@ impl Application {
         (numbers, commands)
     }
 
-    /// Returns a new idempotency key. A checked write sometimes reuses the last one, and must then
-    /// be rejected. Eventual mode may instead revoke its response, so it gets no reused keys.
+    /// Returns a new idempotency key. `WriteOnceChecked` sometimes reuses the last one, and must
+    /// then be rejected. Eventual mode may instead revoke its response, so it gets no reused keys.
     fn draw_key(&mut self, method: Method) -> u128 {
         let may_reuse = method == Method::WriteOnceChecked && self.cluster.mode() == Mode::Strong;
         if !may_reuse {
