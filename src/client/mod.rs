@@ -230,6 +230,7 @@ impl<S: StateMachine> Client<S> {
     }
 
     /// Submits a command as another application version would encode it. Used by the test kit.
+    /// The key is sent unchecked, as a client of `7095c113` may send it.
     #[doc(hidden)]
     pub async fn write_as<M: StateMachine>(
         &self,
@@ -248,7 +249,7 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// If [`Error::is_definite`] returns `true`, no attempt was executed. Otherwise the command may
     /// have been applied or may still be, and calling `write` again could apply it twice. Use
-    /// [`write_once`](Self::write_once) if you need to retry.
+    /// [`write_once_checked`](Self::write_once_checked) if you need to retry.
     pub async fn write(&self, command: S::Command) -> Result<S::Response, Error> {
         self.handle.write(command).await
     }
@@ -261,25 +262,14 @@ impl<S: StateMachine> Client<S> {
         self.handle.write_many(commands).await
     }
 
-    /// Submits a command with an idempotency key. See [`Handle::write_once`].
+    /// Submits a command with an idempotency key. See [`Handle::write_once_checked`].
     ///
     /// # Errors
     /// Fails like [`write`](Self::write), but it is safe to retry with the same key while the
-    /// cluster [retains it](crate::Config::keys_max). Returns [`Error::TooLarge`] if the key
-    /// exceeds [`Config::KEY_BYTES_MAX`](crate::Config::KEY_BYTES_MAX).
-    pub async fn write_once(
-        &self,
-        key: impl AsRef<[u8]>,
-        command: S::Command,
-    ) -> Result<S::Response, Error> {
-        self.handle.write_once(key, command).await
-    }
-
-    /// Like [`write_once`](Self::write_once), but rejects a key that was used for a different
-    /// command.
-    ///
-    /// # Errors
-    /// See [`Handle::write_once_checked`].
+    /// cluster [retains it](crate::Config::keys_max). Fails with
+    /// [`Refusal::KeyReused`](crate::Refusal::KeyReused) if a different command has used the key,
+    /// and with [`Error::TooLarge`] if the key exceeds
+    /// [`Config::KEY_BYTES_MAX`](crate::Config::KEY_BYTES_MAX).
     pub async fn write_once_checked(
         &self,
         key: impl AsRef<[u8]>,

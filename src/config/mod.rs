@@ -122,8 +122,8 @@ pub struct Config {
     /// [`docs/performance.md`]: https://docs.rs/crate/sixbells/latest/source/docs/performance.md
     pub sessions_max: u64,
 
-    /// The number of `write_once` idempotency keys to retain. When it is exceeded, the oldest key
-    /// is evicted, unless it is younger than [`keys_time`](Self::keys_time). Default: 100,000.
+    /// The number of idempotency keys to retain. When it is exceeded, the oldest key is evicted,
+    /// unless it is younger than [`keys_time`](Self::keys_time). Default: 100,000.
     ///
     /// A retry is deduplicated only while its key is retained. Each entry stores the key and the
     /// response, plus about 400 bytes of overhead.
@@ -238,7 +238,7 @@ pub struct Config {
 
 impl Config {
     /// The maximum length of an idempotency key, in bytes. See
-    /// [`Handle::write_once`](crate::Handle::write_once).
+    /// [`Handle::write_once_checked`](crate::Handle::write_once_checked).
     pub const KEY_BYTES_MAX: usize = 256;
 }
 

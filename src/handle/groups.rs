@@ -137,19 +137,6 @@ impl<S: Grouped> Groups<S> {
     /// separately.
     ///
     /// # Errors
-    /// Fails like [`Handle::write_once`], or with `Refused` if the command has no shard key.
-    pub async fn write_once(
-        &self,
-        key: impl AsRef<[u8]>,
-        command: S::Command,
-    ) -> Result<S::Response, Error> {
-        self.route_command(&command)?.write_once(key, command).await
-    }
-
-    /// Like [`write_once`](Self::write_once), but rejects an idempotency key that was used for a
-    /// different command on the same shard.
-    ///
-    /// # Errors
     /// Fails like [`Handle::write_once_checked`], or with `Refused` if the command has no shard
     /// key.
     pub async fn write_once_checked(

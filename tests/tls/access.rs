@@ -210,7 +210,7 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
     let start =
         async |id| cluster.builder(id).secret(secret.clone()).start_eventual().await.unwrap();
     let add = async |node: &EventualNode<Ledger>, key: &str| {
-        with_retries(async || node.handle().write_once(key, Command::Add(1, 1)).await).await
+        with_retries(async || node.handle().write_once_checked(key, Command::Add(1, 1)).await).await
     };
     let one = start(1).await;
     let two = start(2).await;
@@ -256,7 +256,8 @@ async fn a_read_only_client_does_not_advance_the_clock() {
     let config = Config { clock_ahead_max: Duration::from_hours(1), ..Config::default() };
     let cluster = TcpCluster::<Ledger>::with_config(1, config);
     let node = cluster.builder(1).secret(secret.clone()).start_eventual().await.unwrap();
-    with_retries(async || node.handle().write_once("first", Command::Add(1, 1)).await).await;
+    with_retries(async || node.handle().write_once_checked("first", Command::Add(1, 1)).await)
+        .await;
     let client = read_only_client(&cluster, &secret).await;
 
     let timestamp_after_read = async |stamp: u64| {

@@ -131,7 +131,7 @@ async fn node_rejects_a_bad_renewal_although_a_client_has_a_clone_of_its_setting
     let why = wait_for_why(async || cluster.node(1).why().await, is_rejected).await;
     assert!(why.to_string().contains("previous TLS configuration"), "{why}");
     let outsider = connect(outsider).await;
-    with_retries(async || outsider.write_once("renewed", Command::Add(1, 1)).await).await;
+    with_retries(async || outsider.write_once_checked("renewed", Command::Add(1, 1)).await).await;
 }
 
 #[tokio::test]

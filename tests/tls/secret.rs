@@ -42,7 +42,7 @@ async fn access_requires_secret_and_matching_rights() {
     let secret = Secret::generate();
     let mut cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;
     let writer = connect(&cluster, credential(&secret, Rights::Write)).await;
-    with_retries(async || writer.write_once("first", Command::Add(1, 5)).await).await;
+    with_retries(async || writer.write_once_checked("first", Command::Add(1, 5)).await).await;
 
     let reader = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || reader.read(1).await).await, 5);
@@ -79,7 +79,8 @@ async fn access_requires_secret_and_matching_rights() {
 
     // A restarted member reconnects to its peers.
     cluster.start_with(1, cluster.builder(1).secret(secret.clone())).await;
-    let sum = with_retries(async || writer.write_once("second", Command::Add(1, 1)).await).await;
+    let sum =
+        with_retries(async || writer.write_once_checked("second", Command::Add(1, 1)).await).await;
     assert_eq!(sum, 6);
 }
 
@@ -150,7 +151,8 @@ async fn eventual_replicas_require_secret() {
 
     unauthenticated.shutdown().await;
     let node2 = start(2, &secret).await;
-    with_retries(async || node1.handle().write_once("once", Command::Add(1, 1)).await).await;
+    with_retries(async || node1.handle().write_once_checked("once", Command::Add(1, 1)).await)
+        .await;
     eventually("both nodes have the write", || node2.status().have == node1.status().have).await;
 
     let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
@@ -180,10 +182,11 @@ async fn truncated_secret_file_is_reported_until_fixed() {
 
     std::fs::write(&file, &secret[..secret.len() / 2]).unwrap();
     with_retries(async || check_cause(Some(Cause::Certificates)).await).await;
-    with_retries(async || node.handle().write_once("torn", Command::Add(1, 1)).await).await;
+    with_retries(async || node.handle().write_once_checked("torn", Command::Add(1, 1)).await).await;
     std::fs::write(&file, secret).unwrap();
     with_retries(async || check_cause(None).await).await;
-    with_retries(async || node.handle().write_once("mended", Command::Add(1, 1)).await).await;
+    with_retries(async || node.handle().write_once_checked("mended", Command::Add(1, 1)).await)
+        .await;
 }
 
 /// Thousands of connections stay idle or stall partway through the TLS handshake.
@@ -193,7 +196,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
     let cluster = TcpCluster::with_config(1, Config::default());
     let node = cluster.builder(1).secret(secret.clone()).start().await.unwrap();
     let client = connect(&cluster, credential(&secret, Rights::Write)).await;
-    with_retries(async || client.write_once("first", Command::Add(1, 1)).await).await;
+    with_retries(async || client.write_once_checked("first", Command::Add(1, 1)).await).await;
 
     let addr = cluster.addrs[0].clone();
     let flood = std::thread::spawn(move || {

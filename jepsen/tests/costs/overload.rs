@@ -521,9 +521,12 @@ fn retry_of_a_large_write_joins_the_original_unless_that_is_cancelled() {
         let write = |node, key: &'static str, patience| {
             let handle = testbed.at(node).handle;
             run_on(node, async move {
-                SimRuntime::timeout(patience, handle.write_once(key, vec![0; 100_000].into()))
-                    .await
-                    .ok()
+                SimRuntime::timeout(
+                    patience,
+                    handle.write_once_checked(key, vec![0; 100_000].into()),
+                )
+                .await
+                .ok()
             })
         };
 

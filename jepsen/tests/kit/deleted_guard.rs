@@ -131,8 +131,9 @@ impl Operator {
     async fn buy_and_check(&mut self) {
         let via = self.any_member();
         let key = self.acknowledged.len().to_string();
-        let price =
-            self.call(via, async move |node| node.handle().write_once(&key, ()).await).await;
+        let price = self
+            .call(via, async move |node| node.handle().write_once_checked(&key, ()).await)
+            .await;
         self.acknowledged.push(price);
 
         for id in self.members.keys() {

@@ -104,7 +104,9 @@ async fn addresses_of_two_clusters_are_rejected() {
     net.form_cluster(7, &["a", "c"]);
     net.form_cluster(8, &["b"]);
     let client = net.fresh_client();
-    for result in [client.write(1).await, client.write_once("k", 1).await, client.read(()).await] {
+    for result in
+        [client.write(1).await, client.write_once_checked("k", 1).await, client.read(()).await]
+    {
         let result = result.unwrap_err();
         assert_matches!(result, Error::Refused(_));
         assert!(

@@ -220,9 +220,9 @@ async fn unreachable_advertised_address_is_resolved() {
         (_, _) => MockAction::NotSent,
     });
     let client = net.client();
-    client.write_once("k", 5).await.unwrap();
+    client.write_once_checked("k", 5).await.unwrap();
     assert_eq!(net.destinations_since(0), ["a", "inner-3", "a", "b", "c", "c"]);
-    assert_eq!(client.write_once("l", 1).await, Ok(6));
+    assert_eq!(client.write_once_checked("l", 1).await, Ok(6));
     assert_eq!(net.destinations_since(6), ["c"]);
     assert!(net.elapsed() < ms(10), "no backoff");
 }
@@ -382,7 +382,7 @@ async fn probe_outlives_a_cancelled_write_but_does_not_resend_it() {
     let net =
         MockNetwork::new(|sent| if sent.to == "a" { MockAction::Hang } else { MockAction::Serve });
     let client = net.client();
-    TokioRuntime::timeout(ms(600), client.write_once("k", 5)).await.unwrap_err();
+    TokioRuntime::timeout(ms(600), client.write_once_checked("k", 5)).await.unwrap_err();
     TokioRuntime::sleep(ms(1_000)).await;
     assert_eq!(client.read(()).await, Ok(0));
     assert_eq!(net.destinations_since(0), ["a", "a", "b"], "the write, the probe and the read");

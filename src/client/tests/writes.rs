@@ -52,11 +52,11 @@ async fn keyed_write_applies_once_without_session() {
             |sent| if sent.index == 0 { MockAction::LoseReply } else { MockAction::Serve },
         );
     let client = net.client();
-    assert_eq!(client.write_once("order-17", 5).await, Ok(5));
-    assert_eq!(client.write_once("order-17", 5).await, Ok(5));
+    assert_eq!(client.write_once_checked("order-17", 5).await, Ok(5));
+    assert_eq!(client.write_once_checked("order-17", 5).await, Ok(5));
     assert_eq!(client.read(()).await, Ok(5));
     assert!(net.sent().iter().all(|sent| !sent.opens_session && sent.sequence.is_none()));
-    assert_matches!(client.write_once([0; 257], 1).await, Err(Error::TooLarge(_)));
+    assert_matches!(client.write_once_checked([0; 257], 1).await, Err(Error::TooLarge(_)));
 }
 
 /// The first attempt is executed, its response is lost, and the session is evicted. Retrying in a
@@ -126,7 +126,7 @@ async fn timeout_error_names_setting() {
         "outcome unknown: no reply from a: timed out after ClientConfig::attempt_timeout"
     );
     let stopped = MockNetwork::new(|_| MockAction::Fail(Error::Unknown("the node stopped".into())));
-    let message = strip_request_id(stopped.client().write_once("k", 1).await.unwrap_err());
+    let message = strip_request_id(stopped.client().write_once_checked("k", 1).await.unwrap_err());
     assert_eq!(message, "outcome unknown: the node stopped");
 }
 
@@ -145,7 +145,7 @@ async fn lost_request_is_unknown_and_unsent_is_definite() {
     let all_down = MockNetwork::new(|_| MockAction::NotSent);
     for error in [
         all_down.client().write(1).await.unwrap_err(),
-        all_down.client().write_once("k", 1).await.unwrap_err(),
+        all_down.client().write_once_checked("k", 1).await.unwrap_err(),
         all_down.client().read(()).await.unwrap_err(),
         all_down.client().read_local(()).await.unwrap_err(),
     ] {
@@ -244,7 +244,7 @@ async fn exceeding_limits_fails_fast() {
         assert_matches!(result, Err(Error::Overloaded(_)));
         assert_eq!(net.elapsed(), started);
     };
-    tokio::join!(client.write_once("a", 1), client.read(()), third).2;
+    tokio::join!(client.write_once_checked("a", 1), client.read(()), third).2;
     let small = ClientConfig { command_bytes_max: 7, ..ClientConfig::default() };
     let before = net.sent().len();
     assert_matches!(net.client_with(small).write(1).await, Err(Error::TooLarge(_)));

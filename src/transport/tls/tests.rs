@@ -704,7 +704,7 @@ async fn client_name_reaches_state_machine_and_audit_log() {
     assert_eq!(ben.read("hat".into()).await.unwrap().as_deref(), Some("anna.example"));
     assert!(!ben.write("hat".into()).await.unwrap());
     assert!(!node.handle().write("hat".into()).await.unwrap(), "the service itself has no name");
-    assert!(anna.write_once("take", "hat".into()).await.unwrap());
+    assert!(anna.write_once_checked("take", "hat".into()).await.unwrap());
     let reused = ben.write_once_checked("take", "coat".into()).await.unwrap_err();
     assert_eq!(reused.refusal(), Some(crate::Refusal::KeyReused));
     let log = log.text();

@@ -26,7 +26,7 @@ async fn follower_forwards_writes_when_client_cannot_reach_leader() {
         assert_eq!(client.write(Command::Add(1, 1)).await, Ok(sum));
     }
     for _ in 0..2 {
-        assert_eq!(client.write_once("ninth", Command::Add(1, 1)).await, Ok(9));
+        assert_eq!(client.write_once_checked("ninth", Command::Add(1, 1)).await, Ok(9));
     }
 }
 

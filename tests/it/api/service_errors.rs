@@ -70,7 +70,7 @@ async fn timeout_quorum_loss_and_size_limit_have_codes() {
     let handle = cluster.node(leader).handle();
     handle.write(Command::Add(1, 1)).await.unwrap();
 
-    let error = handle.write_once([0; 1_000], Command::Add(1, 1)).await.unwrap_err();
+    let error = handle.write_once_checked([0; 1_000], Command::Add(1, 1)).await.unwrap_err();
     assert_eq!(code_and_status(&error), ("too-large", 413));
 
     cluster.isolate(leader);
@@ -178,7 +178,7 @@ async fn a_definite_error_of_a_keyed_write_warns_of_earlier_attempts() {
 
     let handle = cluster.node(follower).handle();
     let plain = handle.write(Command::Add(1, 1)).await.unwrap_err();
-    let keyed = handle.write_once("key", Command::Add(1, 1)).await.unwrap_err();
+    let keyed = handle.write_once_checked("key", Command::Add(1, 1)).await.unwrap_err();
 
     assert!(keyed.is_definite() && keyed.to_string().contains("earlier attempt"), "{keyed}");
     assert!(!plain.to_string().contains("earlier attempt"), "{plain}");

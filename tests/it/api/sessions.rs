@@ -49,7 +49,7 @@ async fn idempotency_key_deduplicates_across_nodes_and_failover() {
     let others = cluster.others(leader);
     let pay = |node: u64, n: i64| {
         let handle = cluster.node(node).handle();
-        async move { handle.write_once("payment 17", Command::Add(1, n)).await }
+        async move { handle.write_once_checked("payment 17", Command::Add(1, n)).await }
     };
     let (a, b) = join(pay(others[0], 10), pay(others[1], 10)).await;
     assert_eq!((&a, &b), (&Ok(10), &Ok(10)));
@@ -57,7 +57,7 @@ async fn idempotency_key_deduplicates_across_nodes_and_failover() {
     cluster.increment(leader, 1, 5).await.unwrap();
     cluster.crash(leader).await;
     let survivor = cluster.node(others[0]).handle();
-    assert_eq!(survivor.write_once("payment 17", Command::Add(1, 10)).await, Ok(10));
+    assert_eq!(survivor.write_once_checked("payment 17", Command::Add(1, 10)).await, Ok(10));
     assert_eq!(cluster.converged_value(1).await, 15);
 }
 
@@ -149,19 +149,19 @@ async fn oldest_idempotency_key_is_evicted() {
 
     for key in ["a", "b", "c", "d"] {
         sleep_secs(1).await;
-        handle.write_once(key, Command::Add(1, 1)).await.unwrap();
+        handle.write_once_checked(key, Command::Add(1, 1)).await.unwrap();
     }
 
-    assert_eq!(handle.write_once("b", Command::Add(1, 1)).await, Ok(2), "still remembered");
+    assert_eq!(handle.write_once_checked("b", Command::Add(1, 1)).await, Ok(2), "still remembered");
     sleep_secs(1).await;
     assert_eq!(
-        handle.write_once("a", Command::Add(1, 1)).await,
+        handle.write_once_checked("a", Command::Add(1, 1)).await,
         Ok(5),
         "evicted, so applied again"
     );
     assert_eq!(cluster.converged_value(1).await, 5);
     assert!((1..=3).all(|id| cluster.status(id).idempotency_keys == 3));
-    let long = handle.write_once([7; 257], Command::Add(1, 1)).await.unwrap_err();
+    let long = handle.write_once_checked([7; 257], Command::Add(1, 1)).await.unwrap_err();
     assert_matches!(long, Error::TooLarge(_));
 }
 
@@ -316,7 +316,8 @@ async fn write_futures_outlive_temporary_handles() {
     let cluster = Cluster::start(1, Config::default()).await;
     let node = cluster.node(1);
     let add = |key| Command::Add(key, 1);
-    let both = tokio::join!(node.handle().write(add(1)), node.handle().write_once("2", add(2)));
+    let both =
+        tokio::join!(node.handle().write(add(1)), node.handle().write_once_checked("2", add(2)));
     assert_eq!(both, (Ok(1), Ok(1)));
 }
 
@@ -331,15 +332,19 @@ async fn idempotency_key_is_retained_for_a_minute_despite_count_limit() {
     ledger.write(Command::Add(1, 0)).await.unwrap();
     // Time-based retention starts once all members have reported that they support it.
     sleep_secs(5).await;
-    assert_eq!(ledger.write_once("payment", Command::Add(1, 10)).await.unwrap(), 10);
+    assert_eq!(ledger.write_once_checked("payment", Command::Add(1, 10)).await.unwrap(), 10);
     for n in 0..100 {
-        ledger.write_once(format!("other {n}"), Command::Add(2, 1)).await.unwrap();
+        ledger.write_once_checked(format!("other {n}"), Command::Add(2, 1)).await.unwrap();
     }
     sleep_secs(50).await;
-    assert_eq!(ledger.write_once("payment", Command::Add(1, 10)).await.unwrap(), 10, "repeated");
+    assert_eq!(
+        ledger.write_once_checked("payment", Command::Add(1, 10)).await.unwrap(),
+        10,
+        "repeated"
+    );
     assert_eq!(cluster.status(leader).idempotency_keys, 101);
     sleep_secs(120).await;
-    ledger.write_once("last", Command::Add(2, 1)).await.unwrap();
+    ledger.write_once_checked("last", Command::Add(2, 1)).await.unwrap();
     assert_eq!(cluster.status(leader).idempotency_keys, 5, "the other keys have expired");
 }
 
@@ -353,7 +358,7 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
 
     let mut sent = 0;
     let rejected = loop {
-        match ledger.write_once(format!("payment {sent}"), Command::Add(1, 1)).await {
+        match ledger.write_once_checked(format!("payment {sent}"), Command::Add(1, 1)).await {
             Ok(_) => sent += 1,
             Err(error) => break error,
         }
@@ -364,7 +369,7 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
     assert_eq!(ledger.read(1).await.unwrap(), sent);
 
     sleep_secs(150).await;
-    assert_eq!(ledger.write_once("later", Command::Add(1, 1)).await.unwrap(), sent + 1);
+    assert_eq!(ledger.write_once_checked("later", Command::Add(1, 1)).await.unwrap(), sent + 1);
 }
 
 /// Keeps every key for a day, but only two by count.
@@ -376,7 +381,7 @@ fn few_keys() -> Config {
 async fn pay(cluster: &Cluster, payments: Range<u64>) -> i64 {
     let ledger = cluster.node(1).handle();
     for payment in payments {
-        ledger.write_once(format!("payment {payment}"), Command::Add(1, 1)).await.unwrap();
+        ledger.write_once_checked(format!("payment {payment}"), Command::Add(1, 1)).await.unwrap();
     }
     ledger.read(1).await.unwrap()
 }

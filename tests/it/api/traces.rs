@@ -127,9 +127,10 @@ async fn retry_in_another_trace_joins_its_original() {
     let (cluster, leader) = start().await;
     let client = connect(&cluster, "client");
     block_apply();
-    client.write_once("key", Command::Add(1, 1)).await.unwrap_err();
+    client.write_once_checked("key", Command::Add(1, 1)).await.unwrap_err();
 
-    let retried = traced_until_unblocked(client.write_once("key", Command::Add(1, 1))).await;
+    let retried =
+        traced_until_unblocked(client.write_once_checked("key", Command::Add(1, 1))).await;
 
     assert_eq!(retried, Ok(1));
     assert_eq!(cluster.status(leader).duplicates, 0, "the retry was not appended to the log");

@@ -120,7 +120,8 @@ async fn isolated_node_fails_its_watches() {
     assert_matches!(result, Err(Error::Unavailable(_)));
     let others = cluster.others(leader);
     let written = with_retries(async || {
-        let written = cluster.nodes[&others[0]].handle().write_once("k", Command::Add(KEY, 1));
+        let written =
+            cluster.nodes[&others[0]].handle().write_once_checked("k", Command::Add(KEY, 1));
         written.await
     });
     written.await;
@@ -154,8 +155,8 @@ async fn change_feed_yields_each_command_once_in_order() {
     assert_eq!(watch.next().await, Ok(0));
 
     for n in 1..=5 {
-        assert_eq!(leader_handle.write_once([n], Command::Add(KEY, 1)).await, Ok(n.into()));
-        assert_eq!(leader_handle.write_once([n], Command::Add(KEY, 1)).await, Ok(n.into()));
+        assert_eq!(leader_handle.write_once_checked([n], Command::Add(KEY, 1)).await, Ok(n.into()));
+        assert_eq!(leader_handle.write_once_checked([n], Command::Add(KEY, 1)).await, Ok(n.into()));
     }
 
     let unpack = |change: Change<Ledger>| {
@@ -176,7 +177,7 @@ async fn change_feed_yields_each_command_once_in_order() {
     cluster.crash(leader).await;
     let next = cluster.leader().await;
     with_retries(async || {
-        cluster.nodes[&next].handle().write_once("6", Command::Add(KEY, 1)).await
+        cluster.nodes[&next].handle().write_once_checked("6", Command::Add(KEY, 1)).await
     })
     .await;
 

@@ -97,7 +97,7 @@ async fn the_deepest_command_survives_snapshots_and_backups() {
     let [dir, restored, backups] = [(); 3].map(|()| TempDir::new().unwrap());
     let node = single_node::<Archive>(&dir).start().await.unwrap();
     for (key, row) in [("field", None), ("row", Some(1))] {
-        with_retries(async || node.handle().write_once(key, (DEEPEST, row)).await).await;
+        with_retries(async || node.handle().write_once_checked(key, (DEEPEST, row)).await).await;
         node.snapshot().await.unwrap();
     }
     let error = node.handle().write((Nested::Variants(128), None)).await.unwrap_err();
@@ -132,7 +132,8 @@ async fn a_deep_state_with_tables_is_saved_while_a_member_is_down() {
     // After the restart, these two have never heard from the third.
     let nodes = [start(0).await, start(1).await];
     for (key, row) in [("row", Some(1)), ("field", None)] {
-        with_retries(async || nodes[0].handle().write_once(key, (DEEPEST, row)).await).await;
+        with_retries(async || nodes[0].handle().write_once_checked(key, (DEEPEST, row)).await)
+            .await;
         nodes[0].snapshot().await.unwrap();
     }
 

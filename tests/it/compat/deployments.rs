@@ -177,7 +177,9 @@ impl Deployment {
         let shop = self.members[&1].handle();
         for seat in 1..=3 {
             let buy = original::Buy { seat, discount: 10 };
-            let sold = with_retries(async || shop.write_once(&seat.to_string(), buy.clone()).await);
+            let sold = with_retries(async || {
+                shop.write_once_checked(&seat.to_string(), buy.clone()).await
+            });
             assert_eq!(sold.await.is_ok(), seat <= 2);
         }
         for id in IDS {
@@ -732,9 +734,9 @@ async fn refused_migration_to_a_table_leaves_the_data_to_the_old_build() {
     type Old = Stock<BTreeMap<u32, u32>>;
     let dir = tempfile::tempdir().unwrap();
     let old = real_time::single_node::<Old>(dir.path()).start().await.unwrap();
-    with_retries(async || old.handle().write_once("first", 1).await).await;
+    with_retries(async || old.handle().write_once_checked("first", 1).await).await;
     old.snapshot().await.unwrap();
-    with_retries(async || old.handle().write_once("second", 2).await).await;
+    with_retries(async || old.handle().write_once_checked("second", 2).await).await;
     old.shutdown().await;
 
     let new = real_time::single_node::<Stock<Table<u32, u32>>>(dir.path()).start().await;

@@ -27,7 +27,7 @@ const SAVE_DIR_VAR: &str = "SIXBELLS_KEEP";
 /// Checks that the state is complete, a retry is deduplicated, and new writes succeed.
 async fn check_state(shop: &Handle<Shop>) {
     assert_eq!(shop.read(()).await, Ok(EXPECTED));
-    shop.write_once("order 299", Command::Take("item 5".into(), 2)).await.unwrap();
+    shop.write_once_checked("order 299", Command::Take("item 5".into(), 2)).await.unwrap();
     assert_eq!(shop.read(()).await, Ok(EXPECTED), "the retry was applied again");
     assert_eq!(shop.write(Command::Note(vec![1])).await, Ok(Reply::Noted(1)));
 }
@@ -120,7 +120,7 @@ async fn run_workload(shop: &Handle<Shop>) {
     for round in 0..300 {
         let item = format!("item {}", round % 7);
         shop.write(Command::Put { item: item.clone(), count: 5 }).await.unwrap();
-        shop.write_once(&format!("order {round}"), Command::Take(item, 2)).await.unwrap();
+        shop.write_once_checked(&format!("order {round}"), Command::Take(item, 2)).await.unwrap();
         if round % 5 == 0 {
             shop.write(Command::Note(vec![7; round])).await.unwrap();
         }

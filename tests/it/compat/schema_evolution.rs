@@ -99,7 +99,7 @@ async fn with_one_payment() -> Hosts {
 }
 
 async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -> u64 {
-    with_retries(async || node.handle().write_once(key, command.clone()).await).await
+    with_retries(async || node.handle().write_once_checked(key, command.clone()).await).await
 }
 
 /// Transfers leadership to `node`. The leader rejects the transfer until it can reach `node` and
@@ -214,7 +214,7 @@ async fn renamed_field_prevents_startup_and_joining() {
 async fn renamed_field_prevents_startup_in_eventual_mode() {
     let mut cluster = hosts(1);
     let old = cluster.start_eventual::<Till<Old>>(1).await;
-    with_retries(async || old.handle().write_once("first", PAY).await).await;
+    with_retries(async || old.handle().write_once_checked("first", PAY).await).await;
     old.shutdown().await;
 
     let error = cluster.try_start_eventual::<Till<Renamed>>(1).await.unwrap_err().to_string();
@@ -240,7 +240,7 @@ async fn unknown_field_is_rejected_unless_it_was_removed() {
 
     let _bare = cluster.start::<Till<Bare>>(1).await;
     let client = cluster.client::<Till<Old>>();
-    assert_eq!(with_retries(async || client.write_once("second", PAY).await).await, 200);
+    assert_eq!(with_retries(async || client.write_once_checked("second", PAY).await).await, 200);
     assert_eq!(client.read(PAY).await.unwrap(), 300);
 }
 

@@ -262,7 +262,7 @@ async fn rollback_refusal(ticket: &Ticket, source: Source) -> Option<String> {
         sleep_secs(5).await; // The members exchange their schemas.
         nodes[2].shutdown().await;
     }
-    with_retries(async || nodes[0].handle().write_once("sale", ticket.clone()).await).await;
+    with_retries(async || nodes[0].handle().write_once_checked("sale", ticket.clone()).await).await;
     if source != Source::Leader {
         with_retries(async || nodes[2].handle().read(()).await).await;
         if source == Source::Snapshot {
@@ -315,9 +315,9 @@ async fn defaults_of_every_release_allow_a_rollback() {
         let data = dir.path().join("defaults");
         real_time::single_node::<Till<PlainRow>>(&data).start().await.unwrap().shutdown().await;
         let node = real_time::single_node::<Till<Ticket>>(&data).start().await.unwrap();
-        with_retries(async || node.handle().write_once("snapshot", UNSET).await).await;
+        with_retries(async || node.handle().write_once_checked("snapshot", UNSET).await).await;
         node.snapshot().await.unwrap();
-        with_retries(async || node.handle().write_once("log", UNSET).await).await;
+        with_retries(async || node.handle().write_once_checked("log", UNSET).await).await;
         node.shutdown().await;
         tar::pack(Path::new(&kept).join(FIXTURE), dir.path(), "defaults");
     }

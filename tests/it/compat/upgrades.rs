@@ -116,13 +116,16 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
     let node2 = hosts.start::<old::Shop>(2).await;
     let node3 = hosts.start::<old::Shop>(3).await;
     let old_pay = |amount| old::Command::Pay { to: 7, amount };
-    with_retries(async || node2.handle().write_once("first", old_pay(5)).await).await;
+    with_retries(async || node2.handle().write_once_checked("first", old_pay(5)).await).await;
 
     node3.shutdown().await;
     let node3 = hosts.start::<new::Shop>(3).await;
     let shop = node3.handle();
     // The old members do not know the `note` field, but this payment does not set it.
-    assert_eq!(with_retries(async || shop.write_once("second", pay(5, None)).await).await, 10);
+    assert_eq!(
+        with_retries(async || shop.write_once_checked("second", pay(5, None)).await).await,
+        10
+    );
     let client = hosts.client::<new::Shop>();
     for rejected in [
         shop.write(pay(5, Some("thanks"))).await,
@@ -139,13 +142,14 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
 
     node1.shutdown().await;
     let node1 = hosts.start::<new::Shop>(1).await;
-    with_retries(async || node1.handle().write_once("third", pay(1, None)).await).await;
+    with_retries(async || node1.handle().write_once_checked("third", pay(1, None)).await).await;
     node2.shutdown().await;
     let node2 = hosts.start::<new::Shop>(2).await;
     eventually("the cluster switches to the new version", || node2.status().release == 4).await;
     // From here on, every node charges the fee.
     let paid =
-        with_retries(async || shop.write_once("fourth", pay(10, Some("thanks"))).await).await;
+        with_retries(async || shop.write_once_checked("fourth", pay(10, Some("thanks"))).await)
+            .await;
     assert_eq!(paid, 12 + 9);
     for node in [&node1, &node2, &node3] {
         assert_eq!(node.handle().read(7).await.unwrap(), paid);
@@ -172,7 +176,10 @@ async fn offline_learner_does_not_delay_upgrade() {
     voter.shutdown().await;
     let voter = hosts.start::<new::Shop>(1).await;
     eventually("the cluster switches to the new version", || voter.status().release == 4).await;
-    with_retries(async || voter.handle().write_once("noted", pay(10, Some("thanks"))).await).await;
+    with_retries(async || {
+        voter.handle().write_once_checked("noted", pay(10, Some("thanks"))).await
+    })
+    .await;
     let reason = hosts.start::<old::Shop>(2).await.stopped().await;
     assert!(reason.contains("upgraded to application version 4"), "{reason}");
 }

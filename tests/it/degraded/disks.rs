@@ -136,7 +136,7 @@ async fn leader_is_elected_when_fsync_exceeds_election_timeout() {
                 drop(cluster.node(leader).transfer_leadership(members[0]).await);
             }
             let handle = cluster.node(members[1]).handle();
-            with_retries(async || handle.write_once("k", Command::Add(7, 1)).await).await
+            with_retries(async || handle.write_once_checked("k", Command::Add(7, 1)).await).await
         };
         let started = <TokioRuntime as AsyncRuntime>::Instant::now();
 

@@ -62,7 +62,7 @@ async fn retry_on_another_replica_is_applied_once() {
     cluster.isolate(3);
     for id in [1, 3] {
         let handle = cluster.nodes[&id].handle();
-        handle.write_once("payment 7", 30).await.unwrap().unwrap();
+        handle.write_once_checked("payment 7", 30).await.unwrap().unwrap();
     }
     cluster.network.heal();
     cluster.assert_converges_to(68).await;

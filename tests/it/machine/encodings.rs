@@ -149,7 +149,10 @@ async fn serde_attributes_round_trip_in_all_application_types() {
 
     for word in attributes::words() {
         assert_eq!(node.handle().write(word.clone()).await.unwrap(), word);
-        assert_eq!(remote.write_once(format!("{word:?}"), word.clone()).await.unwrap(), word);
+        assert_eq!(
+            remote.write_once_checked(format!("{word:?}"), word.clone()).await.unwrap(),
+            word
+        );
         assert_eq!(remote.read(Some(word.clone())).await.unwrap(), [word.clone(), word]);
     }
 
@@ -161,7 +164,8 @@ async fn serde_attributes_round_trip_in_all_application_types() {
     let node = start_node::<Echo>(dir.path()).await;
     assert_eq!(node.handle().read(None).await.unwrap(), all);
     let word = attributes::words().remove(0);
-    let retry = client::<Echo>(&node).await.write_once(format!("{word:?}"), word.clone()).await;
+    let retry =
+        client::<Echo>(&node).await.write_once_checked(format!("{word:?}"), word.clone()).await;
     assert_eq!(retry.unwrap(), word);
     assert_eq!(node.handle().read(None).await.unwrap(), all, "the retry is deduplicated");
 }
@@ -201,14 +205,14 @@ async fn schema_can_evolve() {
     let old = start_node::<First>(dir.path()).await;
     old.handle().write(first::Word::Pay { to: 7, amount: 5, unused: true }).await.unwrap();
     old.snapshot().await.unwrap();
-    old.handle().write_once("close", first::Word::Close(3)).await.unwrap();
+    old.handle().write_once_checked("close", first::Word::Close(3)).await.unwrap();
     old.shutdown().await;
 
     let new = start_node::<Second>(dir.path()).await;
     let pay = second::Word::Pay { to: 7, amount: 5, memo: None };
     let close = second::Word::Close(3);
     assert_eq!(new.handle().read(None).await.unwrap(), [pay.clone(), close.clone()]);
-    let retry = new.handle().write_once("close", close.clone()).await;
+    let retry = new.handle().write_once_checked("close", close.clone()).await;
     assert_eq!(retry.unwrap(), close, "the response recorded by the old version");
     assert_eq!(new.handle().read(None).await.unwrap(), [pay, close], "the retry is deduplicated");
     // A client that has not been upgraded yet still works.

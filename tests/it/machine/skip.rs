@@ -81,7 +81,7 @@ impl Cluster<List> {
         let mut cluster = Self::on(Hosts::new(3, Config::default()));
         cluster.catches_panics = false;
         cluster.restart("").await;
-        with_retries(async || cluster.handle(1).write_once("first", Push(1)).await).await;
+        with_retries(async || cluster.handle(1).write_once_checked("first", Push(1)).await).await;
         cluster.nodes[&1].transfer_leadership(1).await.unwrap();
         eventually("node 1 leads", || cluster.nodes[&1].status().role == Role::Leader).await;
         cluster.assert_items(&[1]).await;
@@ -129,7 +129,7 @@ impl Cluster<List> {
 
     /// Writes a command that panics, and returns the setting that skips it.
     async fn poison(&self, bug: u64) -> String {
-        let error = self.handle(1).write_once("poison", Buggy(bug)).await.unwrap_err();
+        let error = self.handle(1).write_once_checked("poison", Buggy(bug)).await.unwrap_err();
         assert!(!error.is_definite(), "{error}");
         setting(&self.nodes[&1].stopped().await)
     }
@@ -200,7 +200,7 @@ async fn a_skip_holds_for_retries_fixed_versions_and_lagging_and_new_members() {
     assert_eq!(cluster.start_skipping(&[4], &skip).await, [""; 0]);
     cluster.nodes[&1].add(4, addr(4)).await.unwrap();
     for id in 1..=4 {
-        assert_skipped(cluster.handle(id).write_once("poison", Buggy(200)).await);
+        assert_skipped(cluster.handle(id).write_once_checked("poison", Buggy(200)).await);
     }
     cluster.assert_items(&[1]).await;
 }
@@ -264,7 +264,7 @@ async fn a_command_that_a_fix_has_applied_is_not_skipped_after_a_rollback() {
         ALL.iter().filter_map(|id| Some((id, cluster.read_file(*id, "panicked")?))).collect();
     set_fixed(500, true);
     cluster.restart("").await;
-    with_retries(async || cluster.handle(1).write_once("poison", Buggy(500)).await).await;
+    with_retries(async || cluster.handle(1).write_once_checked("poison", Buggy(500)).await).await;
     cluster.handle(1).write(Push(2)).await.unwrap();
     cluster.assert_items(&[1, 500, 2]).await;
     set_fixed(500, false);
@@ -283,7 +283,7 @@ async fn a_command_that_a_fix_has_applied_is_not_skipped_after_a_rollback() {
 async fn a_follower_that_can_apply_the_command_prevents_the_skip() {
     let mut cluster = Cluster::with_one_item().await;
     cluster.network.delay(Duration::from_millis(20));
-    cluster.handle(1).write_once("poison", Buggy(600)).await.unwrap_err();
+    cluster.handle(1).write_once_checked("poison", Buggy(600)).await.unwrap_err();
     let skip = setting(&cluster.nodes[&1].status().fault.unwrap());
     cluster.power_cut();
     set_fixed(600, true);
@@ -328,10 +328,10 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     let dir = tempfile::tempdir().unwrap();
     let builder = single_node::<List>(dir.path().join("original")).catch_panics(false);
     let node = builder.clone().start().await.unwrap();
-    with_retries(async || node.handle().write_once("first", Push(TABLE_MIN)).await).await;
+    with_retries(async || node.handle().write_once_checked("first", Push(TABLE_MIN)).await).await;
     node.snapshot().await.unwrap();
 
-    node.handle().write_once("poison", Buggy(TABLE_MIN + 1)).await.unwrap_err();
+    node.handle().write_once_checked("poison", Buggy(TABLE_MIN + 1)).await.unwrap_err();
     let skip = setting(&node.stopped().await);
     node.shutdown().await;
 
@@ -344,7 +344,7 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     for builder in [builder.clone().skip_command(skip), builder, restored] {
         let node = builder.start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, [TABLE_MIN]);
-        assert_skipped(node.handle().write_once("poison", Buggy(TABLE_MIN + 1)).await);
+        assert_skipped(node.handle().write_once_checked("poison", Buggy(TABLE_MIN + 1)).await);
         if !backup.exists() {
             node.backup(&backup).await.unwrap();
         }
@@ -367,8 +367,8 @@ async fn skips_of_every_release_are_readable() {
                 .start()
                 .await
                 .unwrap();
-            with_retries(async || node.handle().write_once("first", Push(1)).await).await;
-            node.handle().write_once(bug.to_string(), Buggy(bug)).await.unwrap_err();
+            with_retries(async || node.handle().write_once_checked("first", Push(1)).await).await;
+            node.handle().write_once_checked(bug.to_string(), Buggy(bug)).await.unwrap_err();
             skip = setting(&node.stopped().await);
             node.shutdown().await;
         }
@@ -397,7 +397,7 @@ async fn skips_of_every_release_are_readable() {
         let node = builder.skip_command(setting(&reason)).start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, [1]);
         for bug in [900, 901] {
-            assert_skipped(node.handle().write_once(bug.to_string(), Buggy(bug)).await);
+            assert_skipped(node.handle().write_once_checked(bug.to_string(), Buggy(bug)).await);
         }
         node.shutdown().await;
     }

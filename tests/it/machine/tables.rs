@@ -77,7 +77,7 @@ async fn place_orders<S: StateMachine<Command = Command>>(
 ) {
     for id in ids {
         let take = Command::Take(id % 100, format!("bell {id}"));
-        with_retries(async || shop.write_once(&format!("{id}"), take.clone()).await).await;
+        with_retries(async || shop.write_once_checked(&format!("{id}"), take.clone()).await).await;
     }
 }
 
@@ -201,7 +201,7 @@ async fn small_changes_do_not_rewrite_a_larger_state() {
     // A checkpoint holds each key twice, so these take about 1.6 MB.
     for batch in 0..30 {
         let keys = (0..100).map(|nth| format!("{batch:0125}{nth:0125}"));
-        let writes = keys.map(|key| shop.write_once(key, Command::Cancel(0)));
+        let writes = keys.map(|key| shop.write_once_checked(key, Command::Cancel(0)));
         futures_util::future::try_join_all(writes).await.unwrap();
     }
     node.snapshot().await.unwrap();
@@ -306,7 +306,10 @@ async fn corrupt_page_found_by_query_stops_node() {
     let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     for id in 0..100 {
         let take = Command::Take(id, format!("bell {id:03} {}", "x".repeat(300)));
-        with_retries(async || node.handle().write_once(format!("{id}"), take.clone()).await).await;
+        with_retries(async || {
+            node.handle().write_once_checked(format!("{id}"), take.clone()).await
+        })
+        .await;
     }
     node.snapshot().await.unwrap();
     node.shutdown().await;

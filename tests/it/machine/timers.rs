@@ -326,7 +326,7 @@ async fn first_command_has_a_time_after_a_restart_with_a_member_down() {
     cluster.start_node(2).await;
 
     let journal = cluster.node(1).handle();
-    let (_, time) = with_retries(async || journal.write_once("first", 1).await).await;
+    let (_, time) = with_retries(async || journal.write_once_checked("first", 1).await).await;
     assert!(time >= started, "{time}");
     assert_eq!(cluster.status(1).release, Journal::RELEASE);
 
@@ -349,7 +349,8 @@ async fn first_command_has_a_time_while_a_founder_is_down() {
     cluster.start_node(2).await;
 
     let leases = cluster.node(1).handle();
-    let time = with_retries(async || leases.write_once("first", acquire("a", 1_000)).await).await;
+    let time =
+        with_retries(async || leases.write_once_checked("first", acquire("a", 1_000)).await).await;
     assert!(time >= Some(started), "{time:?}");
 }
 

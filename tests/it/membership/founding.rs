@@ -31,7 +31,12 @@ fn slow_deployment() -> Deployment {
 async fn backup_of(value: i64, dir: &TempDir) -> PathBuf {
     let path = dir.path().join(format!("{value}.backup"));
     let cluster = Cluster::start(1, Config::default()).await;
-    cluster.node(1).handle().write_once(value.to_string(), Command::Add(1, value)).await.unwrap();
+    cluster
+        .node(1)
+        .handle()
+        .write_once_checked(value.to_string(), Command::Add(1, value))
+        .await
+        .unwrap();
     cluster.node(1).backup(&path).await.unwrap();
     path
 }
@@ -330,8 +335,8 @@ async fn backup_that_is_replaced_during_the_wait_is_not_mixed_with_the_first() {
         // The restored write is deduplicated, and the other backup's write is not.
         assert_eq!(deployment.counter("n3").await, 2);
         let handle = deployment.nodes["n3"].handle();
-        assert_eq!(handle.write_once("2", Command::Add(1, 2)).await, Ok(2));
-        assert_eq!(handle.write_once("1", Command::Add(1, 1)).await, Ok(3));
+        assert_eq!(handle.write_once_checked("2", Command::Add(1, 2)).await, Ok(2));
+        assert_eq!(handle.write_once_checked("1", Command::Add(1, 1)).await, Ok(3));
     }
 }
 

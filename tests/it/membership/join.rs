@@ -24,7 +24,7 @@ async fn node_joins_once_and_its_id_cannot_be_reused() {
     let (second, first) = tokio::join!(joiner(2, &addrs[1]).start(), founder.start());
     let first = first.unwrap();
     let second = second.unwrap();
-    with_retries(async || second.handle().write_once("k", Command::Add(1, 5)).await).await;
+    with_retries(async || second.handle().write_once_checked("k", Command::Add(1, 5)).await).await;
 
     let third = builder(3, dir.path(), &addrs[2]).join([&addrs[1]]).start().await.unwrap();
     assert_eq!(third.handle().read_local(1).await, Ok(5));

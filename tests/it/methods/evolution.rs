@@ -217,8 +217,10 @@ async fn hand_written_service_switches_and_keeps_its_data() {
     let mut hosts = hosts(3);
     let old: [Node<Bank>; 3] = [hosts.start(1).await, hosts.start(2).await, hosts.start(3).await];
     let pay = async |key| {
-        with_retries(async || old[0].handle().write_once(key, Operation::Pay { amount: 5 }).await)
-            .await
+        with_retries(async || {
+            old[0].handle().write_once_checked(key, Operation::Pay { amount: 5 }).await
+        })
+        .await
     };
     pay("in the snapshot").await;
     for node in &old {

@@ -130,7 +130,7 @@ async fn repeated_idempotency_keys_are_not_reported_as_retry_storm() {
     let handle = cluster.node(cluster.leader().await).handle();
     for number in 0..200 {
         let key = format!("payment {}", number / 2);
-        handle.write_once(key, Command::Add(1, 1)).await.unwrap();
+        handle.write_once_checked(key, Command::Add(1, 1)).await.unwrap();
         TokioRuntime::sleep(Duration::from_millis(20)).await;
     }
     let why = cluster.node(1).why().await;

@@ -22,7 +22,7 @@ async fn start_cluster() -> TcpCluster<Ledger> {
 }
 
 async fn add(ledger: &Handle<Ledger>, key: &str, n: i64) -> i64 {
-    with_retries(async || ledger.write_once(key, Command::Add(7, n)).await).await
+    with_retries(async || ledger.write_once_checked(key, Command::Add(7, n)).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,8 +113,9 @@ async fn restore_migrates_bincode_data_to_message_pack() {
     let new = node("new").restore(&file).start().await.unwrap();
     let shop = new.handle();
     assert_eq!(with_retries(async || shop.read(()).await).await, EXPECTED);
-    let retry =
-        shop.write_once("order 299", fixture_machine::Command::Take("item 5".into(), 2)).await;
+    let retry = shop
+        .write_once_checked("order 299", fixture_machine::Command::Take("item 5".into(), 2))
+        .await;
     assert_matches!(retry, Ok(fixture_machine::Reply::Count(_)));
     assert_eq!(shop.read(()).await.unwrap(), EXPECTED, "the retry is not applied again");
     assert_eq!(new.status().encoding, Some(Encoding::MessagePack));

@@ -106,7 +106,7 @@ async fn oversized_requests_are_rejected() {
     for id in 1..=3 {
         let handle = cluster.node(id).handle();
         let command = handle.write(Command::Add(1, 1)).await.unwrap_err();
-        let keyed = handle.write_once("key", Command::Add(1, 1)).await.unwrap_err();
+        let keyed = handle.write_once_checked("key", Command::Add(1, 1)).await.unwrap_err();
         let query = handle.read(1).await.unwrap_err();
         let local = handle.read_local(1).await.unwrap_err();
         for error in [command, keyed, query, local] {

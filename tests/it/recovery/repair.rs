@@ -37,7 +37,7 @@ async fn prepare(mut cluster: TcpCluster<Notes>, purge_log: bool) -> TcpCluster<
 
     for n in 0..20 {
         let handle = nodes[&1].handle();
-        with_retries(async || handle.write_once(note(n), note(n)).await).await;
+        with_retries(async || handle.write_once_checked(note(n), note(n)).await).await;
         for node in nodes.values().filter(|_| n % 10 == 9) {
             with_retries(async || node.handle().read(()).await).await;
             if n == 9 {
@@ -168,7 +168,7 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
 
     let others = join_all([2, 3].map(async |id| cluster.builder(id).start().await.unwrap())).await;
     for node in &others {
-        with_retries(async || node.handle().write_once("more", note(20)).await).await;
+        with_retries(async || node.handle().write_once_checked("more", note(20)).await).await;
         with_retries(async || node.handle().read(()).await).await;
         node.snapshot().await.unwrap();
         let applied = node.status().snapshot.unwrap().index;

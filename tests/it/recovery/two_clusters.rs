@@ -135,7 +135,10 @@ async fn why_reports_node_ids_that_respond_from_two_processes() {
 async fn admin_client_describes_the_cluster_of_most_addresses() {
     let mut cluster = TcpCluster::<Ledger>::start(3, real_time::cluster_config()).await;
     let backup = cluster.path("backup");
-    with_retries(async || cluster.node(1).handle().write_once("a", Command::Add(1, 1)).await).await;
+    with_retries(async || {
+        cluster.node(1).handle().write_once_checked("a", Command::Add(1, 1)).await
+    })
+    .await;
     with_retries(async || cluster.node(1).backup(&backup).await).await;
     cluster.shut_down(3).await;
 

@@ -117,7 +117,7 @@ impl<S: StateMachine> SimClient<S> {
         match key {
             // Session clients ignore the idempotency key: all their writes go through the session.
             Some(key) if self.routing != RoutingPolicy::Session => {
-                client.write_once(key, command).await
+                client.write_once_checked(key, command).await
             }
             _ if self.routing == RoutingPolicy::Session => {
                 let mut session = client.session(self.token.clone());

@@ -367,7 +367,7 @@ impl DiagnosisRun {
                 let key: [u8; 32] = world::draw(Stream::Load, |rng| rng.random());
                 let command = Numbered { number, command: Command::Nothing };
                 let request = self.cluster.ask(leader, |node| async move {
-                    node.handle().write_once(key, command).await
+                    node.handle().write_once_checked(key, command).await
                 });
                 request.await?.ok()
             })

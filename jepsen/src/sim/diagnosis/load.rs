@@ -73,7 +73,7 @@ impl DiagnosisRun {
                     let command = Numbered { number: 0, command: Command::Nothing };
                     let key: [u8; 16] = world::draw(Stream::Load, |rng| rng.random());
                     for _ in 0..attempts {
-                        let result = client.write_once(key, command.clone()).await;
+                        let result = client.write_once_checked(key, command.clone()).await;
                         if result.is_ok() && policy != RetryPolicy::Always {
                             break;
                         }

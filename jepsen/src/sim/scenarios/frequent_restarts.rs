@@ -93,7 +93,8 @@ async fn write_new_keys(
         let route = (1, RoutingPolicy::Sticky);
         let number = record.invoke(caller.host, process, Op::Write(Command::Nothing), route);
         let write = Numbered::<Workbench> { number, command: Command::Nothing };
-        let result = caller.primary_client().write_once(format!("restart {number}"), write).await;
+        let result =
+            caller.primary_client().write_once_checked(format!("restart {number}"), write).await;
         record.complete(caller.host, number, result.clone().map(OpResult::Response));
         if let Err(error @ Error::Overloaded(_)) = result {
             return Err(format!("a write with a new key was refused: {error}"));

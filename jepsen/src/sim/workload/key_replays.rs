@@ -83,7 +83,7 @@ impl KeyReplays {
                 let route = (1, RoutingPolicy::Sticky);
                 let number = record.invoke(host, process, Op::Write(command.clone()), route);
                 let write = Numbered::<S> { number, command };
-                let result = client.write_once(key_of(number), write.clone()).await;
+                let result = client.write_once_checked(key_of(number), write.clone()).await;
                 if result.is_ok() {
                     cluster.acknowledged_keys().push(AcknowledgedKey { number, at: world::now() });
                     finished.push(write);
@@ -92,7 +92,7 @@ impl KeyReplays {
 
                 if let Some(write) = finished.choose(&mut rng).cloned()
                     && world::now() < deadline
-                    && client.write_once(key_of(write.number), write).await.is_ok()
+                    && client.write_once_checked(key_of(write.number), write).await.is_ok()
                 {
                     world::reach("a finished call was retried");
                 }

@@ -84,7 +84,7 @@ impl<S: StateMachine<Command = Fill, Response = (), Query = (), Answer = usize>>
 async fn upgrade_and_fill<Old: Shop, New: Shop>(dir: &Path, fill: Fill) {
     real_time::single_node::<Old>(dir.join("data")).start().await.unwrap().shutdown().await;
     let node = real_time::single_node::<New>(dir.join("data")).start().await.unwrap();
-    with_retries(async || node.handle().write_once("fill", fill).await).await;
+    with_retries(async || node.handle().write_once_checked("fill", fill).await).await;
     node.snapshot().await.unwrap();
     node.backup(dir.join("backup")).await.unwrap();
     node.shutdown().await;

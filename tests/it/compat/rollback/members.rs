@@ -99,7 +99,7 @@ impl<S: StateMachine> Caller for Handle<S> {
     fn write(&self, key: String, command: Value) -> LocalBoxFuture<'_, Option<Result<(), Error>>> {
         Box::pin(async move {
             let command = serde_json::from_value(command).ok()?;
-            Some(self.write_once(key, command).await.map(drop))
+            Some(self.write_once_checked(key, command).await.map(drop))
         })
     }
 

@@ -18,7 +18,7 @@ async fn start(snapshot_entries: u64) -> Cluster<List> {
 }
 
 async fn write_with_key(cluster: &Cluster<List>, item: u64) -> Result<(), Error> {
-    cluster.at(1).write_once(format!("{item:200}"), Push(item)).await
+    cluster.at(1).write_once_checked(format!("{item:200}"), Push(item)).await
 }
 
 /// Writes the items from 10 to 25, two after each restart of all nodes.

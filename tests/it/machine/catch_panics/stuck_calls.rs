@@ -42,7 +42,7 @@ async fn a_command_that_is_slow_everywhere_is_applied_in_the_end() {
     set_apply_cost_hook(Some(|_| Duration::from_secs(7)));
     // Each of the three leaders refuses it once.
     for _ in 0..10 {
-        if cluster.at(1).write_once("slow", Push(2)).await.is_ok() {
+        if cluster.at(1).write_once_checked("slow", Push(2)).await.is_ok() {
             break;
         }
         sleep_secs(1).await;
@@ -61,7 +61,7 @@ async fn a_slow_command_gets_stuck_at_most_once_per_voter() {
 
     // The stuck trials overlap. The command then runs in one more trial, and is applied.
     let started = Now::now();
-    while cluster.at(1).write_once("slow", Push(2)).await.is_err() {
+    while cluster.at(1).write_once_checked("slow", Push(2)).await.is_err() {
         assert!(started.elapsed() < 4 * COST);
         TokioRuntime::sleep(Duration::from_millis(100)).await;
     }

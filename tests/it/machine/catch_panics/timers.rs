@@ -119,20 +119,20 @@ async fn a_key_from_the_pause_keeps_its_time_under_another_leader() {
     let cluster = Cluster::catching_panics_on(Hosts::new(3, config)).await;
     pause_timers(&cluster).await;
     sleep_secs(30).await;
-    cluster.at(1).write_once("paused", Push(2)).await.unwrap();
+    cluster.at(1).write_once_checked("paused", Push(2)).await.unwrap();
     cluster.at(1).write(Command::CancelTimer).await.unwrap();
 
     lead_with(cluster.node(2)).await;
     for item in 3..7 {
-        cluster.at(2).write_once(item.to_string(), Push(item)).await.unwrap();
+        cluster.at(2).write_once_checked(item.to_string(), Push(item)).await.unwrap();
     }
-    cluster.at(2).write_once("paused", Push(2)).await.unwrap();
+    cluster.at(2).write_once_checked("paused", Push(2)).await.unwrap();
     cluster.assert_all_have(&[1, 2, 3, 4, 5, 6]).await;
 
     // The key still expires.
     sleep_secs(21).await;
-    cluster.at(2).write_once("later", Push(7)).await.unwrap();
-    cluster.at(2).write_once("paused", Push(2)).await.unwrap();
+    cluster.at(2).write_once_checked("later", Push(7)).await.unwrap();
+    cluster.at(2).write_once_checked("paused", Push(2)).await.unwrap();
     cluster.assert_all_have(&[1, 2, 3, 4, 5, 6, 7, 2]).await;
 }
 
@@ -171,9 +171,9 @@ async fn a_key_that_arrives_with_the_repair_keeps_its_time() {
     set_apply_cost_hook(Some(|_| Duration::from_millis(100)));
     let later = (3..7).map(async |item| {
         TokioRuntime::sleep(Duration::from_millis(50)).await;
-        leader.write_once(item.to_string(), Counted(item + 10)).await.unwrap();
+        leader.write_once_checked(item.to_string(), Counted(item + 10)).await.unwrap();
     });
-    let repair = leader.write_once("repair", Command::CancelTimer);
+    let repair = leader.write_once_checked("repair", Command::CancelTimer);
     let (result, _) = join(repair, join_all(later)).await;
     result.unwrap();
     set_apply_cost_hook(None);

@@ -42,7 +42,7 @@ async fn imported_state_is_restored_with_its_table_rows() {
 #[tokio::test(start_paused = true)]
 async fn converted_state_keeps_its_origin_but_no_keys() {
     let production = Production::start("leases-1-of-2").await;
-    production.cluster.node(1).handle().write_once("key", (7, HOUR_MS)).await.unwrap();
+    production.cluster.node(1).handle().write_once_checked("key", (7, HOUR_MS)).await.unwrap();
     let original = production.backup(1, "original").await;
 
     let converted = production.dir.path().join("converted");

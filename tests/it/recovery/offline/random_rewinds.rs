@@ -31,7 +31,7 @@ async fn run_random_steps(cluster: &Cluster<Leases>, rng: &mut StdRng) -> Vec<Se
 
         let key = rng.random::<u64>().to_string();
         let command = (rng.random_range(0..9), HOUR_MS);
-        let seen = client.write_once(&key, command).await.unwrap();
+        let seen = client.write_once_checked(&key, command).await.unwrap();
 
         let leader = cluster.leader().await;
         let successor = cluster.others(leader)[rng.random_range(0..2)];
@@ -46,7 +46,7 @@ async fn run_random_steps(cluster: &Cluster<Leases>, rng: &mut StdRng) -> Vec<Se
                 with_retries(async || cluster.node(leader).handle().read(()).await).await;
             }
         }
-        assert_eq!(client.write_once(&key, command).await.unwrap(), seen);
+        assert_eq!(client.write_once_checked(&key, command).await.unwrap(), seen);
         history.push(seen);
     }
     history

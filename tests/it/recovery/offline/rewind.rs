@@ -30,8 +30,8 @@ async fn rewind_cuts_inside_a_batch_and_fires_no_later_timer() {
 async fn restored_rewind_remembers_only_the_earlier_keys() {
     let mut production = Production::start("sixbells").await;
     let client = production.cluster.client::<Leases>();
-    let kept = client.write_once("kept", (1, HOUR_MS)).await.unwrap();
-    let undone = client.write_once("undone", (2, HOUR_MS)).await.unwrap();
+    let kept = client.write_once_checked("kept", (1, HOUR_MS)).await.unwrap();
+    let undone = client.write_once_checked("undone", (2, HOUR_MS)).await.unwrap();
     production.stop().await;
 
     let file = production.dir.path().join("rewound");
@@ -42,8 +42,8 @@ async fn restored_rewind_remembers_only_the_earlier_keys() {
     }
 
     let client = restored.client::<Leases>();
-    assert_eq!(client.write_once("kept", (1, HOUR_MS)).await.unwrap(), kept);
-    let again = client.write_once("undone", (2, HOUR_MS)).await.unwrap();
+    assert_eq!(client.write_once_checked("kept", (1, HOUR_MS)).await.unwrap(), kept);
+    let again = client.write_once_checked("undone", (2, HOUR_MS)).await.unwrap();
     assert!(again.position > undone.position);
     assert_eq!(again.state, undone.state);
 }
@@ -136,8 +136,8 @@ async fn base_needs_neither_the_snapshot_nor_the_tables() {
 async fn position_of_a_retry_is_refused() {
     let mut production = Production::start("sixbells").await;
     let client = production.cluster.client::<Leases>();
-    let original = client.write_once("job-7", (1, HOUR_MS)).await.unwrap();
-    client.write_once("job-7", (1, HOUR_MS)).await.unwrap();
+    let original = client.write_once_checked("job-7", (1, HOUR_MS)).await.unwrap();
+    client.write_once_checked("job-7", (1, HOUR_MS)).await.unwrap();
     production.write(2).await;
     production.stop().await;
 

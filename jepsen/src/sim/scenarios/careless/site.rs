@@ -348,7 +348,7 @@ impl Site {
     /// Repeats the write of `value`, which `node` has from a backup, under its idempotency key.
     async fn retry_restored_write(&self, host: Host, node: &Node<Journal>, value: u64) {
         let handle = node.handle();
-        let retry = handle.write_once(backups::key_of(value), value);
+        let retry = handle.write_once_checked(backups::key_of(value), value);
         if let Ok(Ok(history)) = SimRuntime::timeout(REQUEST_TIMEOUT, retry).await
             && history != [value]
         {
@@ -388,7 +388,7 @@ impl Site {
             let builder = Node::builder(1).peers([(1, address(OPERATOR_HOST))]);
             let disk = SimDisk::new(OPERATOR_HOST, FSYNC_LATENCY);
             let node = site.start_node(OPERATOR_HOST, builder, disk).await?;
-            node.handle().write_once(backups::key_of(value), value).await?;
+            node.handle().write_once_checked(backups::key_of(value), value).await?;
 
             let file = TempBackupFile::new();
             node.backup(&file.0).await?;
