@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: The nodes are empty, and have not formed a cluster.
           description: Cluster {{ $labels.job }} has no data. If it ever had any, mount the volumes or restore a backup. Otherwise, check that all founders are running and have the same `peers`, and run `sixbells init`.
-          runbook: docs/runbook.md#peers-differ
+          runbook: docs/runbook.md#bootstrap-forbidden
 
       - alert: SixbellsWritesFail
         expr: |

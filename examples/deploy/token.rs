@@ -3,7 +3,7 @@
 //! Whoever has the token can pay as any customer. To tell customers apart, give it only to a proxy
 //! that authenticates them. The proxy should also terminate TLS, because this port has none.
 
-use std::{collections::HashMap, fs, sync::Arc};
+use std::{collections::BTreeMap, fs, sync::Arc};
 
 use axum::{
     extract::{Query, Request, State},
@@ -46,5 +46,5 @@ fn presented_token(request: &Request) -> Option<String> {
         return scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned());
     }
     // Neither a link nor an `EventSource` can set a header.
-    Query::<HashMap<String, String>>::try_from_uri(request.uri()).ok()?.0.remove("token")
+    Query::<BTreeMap<String, String>>::try_from_uri(request.uri()).ok()?.0.remove("token")
 }

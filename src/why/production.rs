@@ -47,7 +47,7 @@ pub(super) fn check(why: &Why) -> Vec<Finding> {
             reports(&|report| report.may_bootstrap == Some(true)),
             "If the disks were lost, an empty cluster would form, because a bootstrap is allowed on",
             "Remove `bootstrap(true)` (SIXBELLS_BOOTSTRAP), and restart the nodes one at a time. A \
-             node on loopback, or with an older sixbells build, needs SIXBELLS_BOOTSTRAP=false.",
+             node on loopback needs SIXBELLS_BOOTSTRAP=false.",
         ),
     ];
 

@@ -47,7 +47,7 @@ async fn deleted_data_directory_fails_readiness_but_not_liveness() {
     assert_eq!(why.findings[0].cause, Cause::LostDisk);
     assert!(why.findings[0].summary.contains("data directory of node 3"), "{why}");
     assert!(why.findings[0].next.contains("hand_over"), "{why}");
-    assert!(trio.pay(3, 1).await.unwrap_err().is_definite());
+    assert!(trio.nodes[&3].handle().write(1).await.unwrap_err().is_definite());
     trio.pay(1, 1).await.unwrap();
 }
 

@@ -32,7 +32,7 @@ enum Job {
     Panic,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Reply {
     ids: HashSet<u32>,
     /// The same IDs, as text.
