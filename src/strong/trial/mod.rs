@@ -418,6 +418,7 @@ impl<'a, R: Runtime> Trial<'a, R> {
     async fn wait_until_applied(&self, entry: &InflightBatch) -> Result<Term, Error> {
         while self.ctx.ensure_running().is_ok()
             && self.ctx.live_leader() == Some(self.ctx.identity.node)
+            && !placement::is_lease_expired(self.ctx)
         {
             if entry.is_alone_in_flight()
                 && let Some(term) = self.ctx.fully_applied_term()

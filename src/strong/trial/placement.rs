@@ -62,6 +62,12 @@ impl Placer {
     }
 }
 
+/// Whether Raft would reject an entry, because no majority has acknowledged this leader for a lease.
+pub(super) fn is_lease_expired<R: Runtime>(ctx: &NodeContext<R>) -> bool {
+    let acked = last_quorum_ack(&ctx.raft.metrics().borrow_watched());
+    acked.is_some_and(|acked| R::Instant::now() - acked >= ctx.config.election_timeout.end)
+}
+
 fn try_unchecked<R: Runtime>(ctx: &NodeContext<R>) -> Option<Placement<'_>> {
     let lease = ctx.config.election_timeout.end;
     let acked = last_quorum_ack(&ctx.raft.metrics().borrow_watched())?;
