@@ -30,6 +30,7 @@ pub(super) async fn start_with<S: StateMachine<Command = u64>>(
     let (peers, config) = (BTreeMap::from([(1, "a".into())]), Arc::new(config));
     let log = Arc::new(MemoryLog::new());
     let disk = Arc::new(MemoryDisk::default());
+    identity.write(&*disk).unwrap();
     let startup =
         Startup { machine: TypedMachine::<S>::VTABLE, identity, config, peers, log, disk };
     let eventual = Eventual::open(startup, ReplayOptions::default(), transport).await.unwrap();
