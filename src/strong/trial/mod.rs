@@ -32,6 +32,7 @@ mod state_copy;
 mod step;
 mod stuck_trials;
 mod timer_pause;
+mod unordered;
 
 use std::{collections::BTreeSet, mem, pin::pin, sync::Arc, time::Duration};
 

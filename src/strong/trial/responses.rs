@@ -16,7 +16,7 @@
 //! - No entry on the copy was tried while timers were paused, when a trial's `At` differs.
 //!
 //! Equal values can still be encoded differently, but only in order, as a hash set is. So responses
-//! count as equal if they consist of the same bytes in any order. That holds for a set of any crate,
+//! are compared [regardless of order](unordered). That holds for a set of any crate,
 //! even inside a string, and runs none of the application's code. Floats are compared by their
 //! bits, which the same machine code has computed, so a NaN equals itself. An error in place of a
 //! response is never compared.
@@ -28,7 +28,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{state_copy::Prediction, stuck_trials::Method};
+use super::{state_copy::Prediction, stuck_trials::Method, unordered};
 use crate::{
     command::applier::Outcome,
     encoding::payload::is_error_placeholder,
@@ -107,15 +107,7 @@ fn differ(tried: &Outcome, real: &Outcome) -> bool {
     if tried == real || is_error_placeholder(tried) || is_error_placeholder(real) {
         return false;
     }
-    byte_counts(tried) != byte_counts(real)
-}
-
-fn byte_counts(bytes: &[u8]) -> [usize; 256] {
-    let mut counts = [0; 256];
-    for byte in bytes {
-        counts[usize::from(*byte)] += 1;
-    }
-    counts
+    unordered::differ(tried, real)
 }
 
 #[cfg(test)]
