@@ -85,7 +85,10 @@ pub enum Error {
     /// could apply it twice, unless you use the same idempotency key. The automatic retries of
     /// [`Client`](crate::Client) are safe, because they reuse the session and sequence number.
     #[doc(alias = "timeout", alias = "indeterminate")]
-    #[error("outcome unknown: {}", .0.escaped())]
+    #[error("{}: {}", match .0.code {
+        ErrorCode::CarriedOut => "no response",
+        _ => "outcome unknown",
+    }, .0.escaped())]
     Unknown(CodedError),
 
     /// The session was evicted to stay within `Config::sessions_max`.
