@@ -5,14 +5,15 @@
 use std::{assert_matches, sync::Arc};
 
 use sixbells::{
-    Config, Error, Role,
+    ClientConfig, Config, Error, Role,
     storage::Disk,
     transport::{Message, RpcError},
     why::Cause,
 };
 
 use crate::support::{
-    Call, Cluster, NodeStorage, addr, eventually, intercept, sleep_secs, wait_for_finding,
+    Call, Cluster, Command, Ledger, NodeStorage, addr, eventually, intercept, sleep_secs,
+    wait_for_finding,
 };
 
 /// An injected bug: a call that does not verify the peer's disk ID.
@@ -176,6 +177,18 @@ async fn leader_whose_directory_was_deleted_makes_way() {
 
     eventually("another node leads", || cluster.status(2).leader.is_some_and(|id| id != 1)).await;
     assert_eq!(cluster.increment(2, 1, 1).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_moves_on_from_a_node_whose_directory_was_deleted() {
+    for deleted in [1, 2] {
+        let cluster = start_with_monitored_disks().await;
+        delete_directories(&cluster, &[deleted]).await;
+
+        let client = cluster.connect::<Ledger>("client", ClientConfig::default(), &[deleted, 3]);
+        assert_eq!(client.write(Command::Add(1, 1)).await, Ok(2), "node {deleted}");
+        assert_eq!(client.read(1).await, Ok(2), "node {deleted}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
