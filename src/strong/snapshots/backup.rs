@@ -176,7 +176,14 @@ impl<R: Runtime> SnapshotService<R> {
             low_priority::<R, _>(move || snapshots.export(captured.meta(), WithTableRows(captured)))
                 .await?
         };
-        export.await.map_err(|error| self.export_error(&error))
+        export.await.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => Error::unavailable(format!(
+                "node {} cannot write a snapshot, because its data directory was deleted. Create the \
+                 directory again, without restarting the node",
+                self.ctx.identity.node
+            )),
+            _ => self.export_error(&error),
+        })
     }
 
     /// Names this node, because the caller would otherwise suspect its own disk.
