@@ -10,7 +10,8 @@ async fn init_forms_the_cluster_once() {
     let addr = &cluster.addrs[&2];
     eventually(async || nodes.1.why().await.to_string().contains("sixbells init")).await;
 
-    let formed = assert_exit(sixbells(&["init", "--at", addr]), 0);
+    let first_is_down = format!("127.0.0.1:1,{addr}");
+    let formed = assert_exit(sixbells(&["init", "--at", &first_is_down]), 0);
     assert!(formed.contains("has formed"), "{formed}");
     assert_eq!(nodes.1.status().voters.len(), 3);
 
