@@ -98,8 +98,16 @@ def finished_jobs() -> list[str]:
     return [line for file in work.glob("worker*") for line in file.read_text().split("\n")[:-1]]
 
 
+def listens(address: str) -> bool:
+    host, port = address.rsplit(":", 1)
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
 def wait_until_ready() -> None:
     until("all nodes are ready", lambda: all("sixbells_ready 1" in metrics(node) for node in range(3)))
+    # A node can be ready before its application has opened the HTTP port.
+    until("all HTTP ports are open", lambda: all(map(listens, HTTP)))
 
 
 def find_leader() -> int:
