@@ -186,19 +186,22 @@ impl Admission {
                 return Err(Error::invalid("only members may start a leader task"));
             }
             ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
-                self.check_command(proposal.command(), validate, version)?;
+                if let Some(masked) = self.check_command(proposal.command(), validate, version)? {
+                    return Ok(proposal.with_command(&masked));
+                }
             }
         }
         Ok(proposal)
     }
 
-    /// Checks that every member can apply `command`, and that it belongs to this shard.
+    /// Checks that every member can apply `command`, and that it belongs to this shard. Returns
+    /// the command to log in its place, if a field must be masked.
     fn check_command(
         &self,
         command: &[u8],
         validate: ValidateCommand,
         version: ClusterVersion,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Vec<u8>>, Error> {
         // Reject any other encoding. Bincode has no field names, so after a schema change
         // it could decode as a different command.
         if encoding_of(command) != version.encoding {
@@ -221,12 +224,18 @@ impl Admission {
 
         // `validate` sets this flag if it skipped an unknown field while decoding.
         // Only then is the slower schema check needed.
-        if let Some(schemas) = &self.schemas
-            && take_unknown_field_flag()
-        {
-            schemas.validate_command(command)?;
+        let mut masked = None;
+        if let Some(schemas) = &self.schemas {
+            if take_unknown_field_flag() {
+                masked = schemas.validate_command(command)?;
+            }
+            if schemas.schemas_differ() {
+                masked =
+                    Some(schemas.mask_unrecorded_defaults(masked.as_deref().unwrap_or(command)));
+            }
         }
-        self.check_command_shard(command)
+        self.check_command_shard(command)?;
+        Ok(masked)
     }
 
     /// The number of requests in flight.

@@ -5,8 +5,10 @@
 
 use std::{
     io,
-    sync::{Arc, OnceLock},
+    sync::atomic::{AtomicBool, Ordering},
 };
+
+use tokio::sync::Notify;
 
 use super::trailer::IncompatibleState;
 use crate::{
@@ -21,8 +23,8 @@ use crate::{
         app_schema::{AppSchema, WriterSchema},
         defaults::DroppedFields,
         field_filter::FieldFilter,
-        history::{SchemaHistory, rollback_advice},
-        lineage::{Lineage, LoadReason, StateLosses},
+        history::SchemaHistory,
+        lineage::Lineage,
     },
 };
 
@@ -33,24 +35,42 @@ pub(crate) type Reread<'a> =
 /// The check of one node, which all copies of its state share.
 #[derive(Debug)]
 pub(crate) struct LossCheck {
-    history: Arc<Mutex<SchemaHistory>>,
-    /// The command fields that only members with a later version read, if there are any.
-    newer_command_fields: OnceLock<DroppedFields>,
+    pub(crate) history: Mutex<SchemaHistory>,
+    /// Wakes the task that persists the history.
+    pub(crate) history_changed: Notify,
+    /// The undeclared command fields that only other members read.
+    guarded: Mutex<DroppedFields>,
+    /// Whether there are any. It spares every command the lock.
+    is_guarding: AtomicBool,
 }
 
 impl LossCheck {
-    pub(crate) fn new(history: Arc<Mutex<SchemaHistory>>, local: &AppSchema) -> Self {
-        let check = Self { history, newer_command_fields: OnceLock::new() };
-        check.guard_newer_command_fields(local);
+    pub(crate) fn new(history: SchemaHistory, local: &AppSchema) -> Self {
+        let check = Self {
+            history: Mutex::new(history),
+            history_changed: Notify::new(),
+            guarded: Mutex::default(),
+            is_guarding: AtomicBool::new(false),
+        };
+        check.follow_members(&check.history.lock(), local);
         check
     }
 
-    /// Makes [`check_command`](Self::check_command) refuse the fields that only members with a
-    /// later version than `local` read. A new node calls this once it knows its peers' schemas.
-    pub(crate) fn guard_newer_command_fields(&self, local: &AppSchema) {
-        let fields = self.history.lock().newer_command_fields(local);
-        if !fields.is_empty() {
-            self.newer_command_fields.get_or_init(|| fields);
+    /// Updates the fields that [`check_command`](Self::check_command) refuses.
+    pub(crate) fn follow_members(&self, history: &SchemaHistory, local: &AppSchema) {
+        let fields = history.parameters_of_others(local, &history.may_lose(local));
+        let mut guarded = self.guarded.lock();
+        self.is_guarding.store(!fields.is_empty(), Ordering::Relaxed);
+        *guarded = fields;
+    }
+
+    /// Records that `reader` has loaded a state of `writer`.
+    pub(super) fn record_load(&self, reader: &AppSchema, writer: &WriterSchema) {
+        let mut history = self.history.lock();
+        let before = history.lineage_of(reader);
+        history.continue_from(reader, writer);
+        if history.lineage_of(reader) != before {
+            self.history_changed.notify_one();
         }
     }
 
@@ -66,8 +86,11 @@ impl LossCheck {
         machine: &dyn DynStateMachine,
         command: &[u8],
     ) -> Result<(), CodecError> {
-        let Some(fields) = self.newer_command_fields.get() else { return Ok(()) };
+        if !self.is_guarding.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let ignored = machine.app_schema().command.check_value(command).ignored_fields;
+        let fields = self.guarded.lock();
         let Some(field) = ignored.iter().find(|field| fields.is_set(field, command)) else {
             return Ok(());
         };
@@ -76,34 +99,23 @@ impl LossCheck {
         Err(CodecError::Unencodable(format!(
             "a command has the field `{}`, which this application version would drop. {}",
             field.path,
-            rollback_advice(&field.path)
+            fields.advice(&field.path)
         )))
     }
 
     /// Fails if `loaded`, which `writer` saved, holds other values than a member that has applied
     /// every command. `reread` must start at the state machine's MessagePack.
-    ///
-    /// Returns the fields that `loaded` lacks, and that were found to hold only their defaults.
     pub(super) fn check_state(
         &self,
         loaded: &dyn DynStateMachine,
         writer: &WriterSchema,
-        reason: LoadReason,
         reread: Reread<'_>,
-    ) -> io::Result<DroppedFields> {
+    ) -> io::Result<()> {
         let reader = loaded.app_schema();
-        let StateLosses { dropped, removed_by_writer } =
-            self.history.lock().losses(reader, writer, reason);
-        if let Some(path) = removed_by_writer {
-            return Err(IncompatibleState::error(format!(
-                "the snapshot lacks the field `{path}`, because an application version has removed \
-                 it. This node would give it another value than the members that still have it. \
-                 The data is untouched. Deploy this logic without the field, or give the field a \
-                 new name. See docs/upgrades.md#roll-back"
-            )));
-        }
+        let at_risk = self.history.lock().fields_at_risk(reader, writer);
+        let dropped = at_risk.map_err(IncompatibleState::error)?;
         if dropped.is_empty() {
-            return Ok(dropped);
+            return Ok(());
         }
 
         let is_checkpoint = table::is_opening_checkpoint();
@@ -115,7 +127,7 @@ impl LossCheck {
             tracing::info!("a table's row type lacks a stored field; scanning all rows for values");
             scan.run_on_stored_rows(loaded)?;
         }
-        Ok(dropped)
+        Ok(())
     }
 }
 
@@ -172,7 +184,7 @@ impl FieldFilter for ValueScan<'_> {
         Err(IncompatibleState::error(format!(
             "the snapshot has a value in the field `{path}`, which this application version would \
              drop. {}",
-            rollback_advice(path)
+            self.dropped.advice(path)
         )))
     }
 }

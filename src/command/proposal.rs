@@ -231,6 +231,12 @@ impl Proposal {
         Self(bytes.into())
     }
 
+    /// Replaces the command, and keeps the header.
+    pub(crate) fn with_command(self, command: &[u8]) -> Self {
+        let header = &self.0[..self.0.len() - self.command().len()];
+        Self([header, command].concat().into())
+    }
+
     /// Sets or clears the client name, overriding any name that the sender supplied.
     pub(crate) fn with_client(self, client: Option<&str>) -> Self {
         if client == self.client() {

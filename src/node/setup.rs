@@ -449,7 +449,7 @@ impl NodeSetup {
 
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");
         eventual.reporter().set_settings_warning(settings_warning);
-        eventual.reporter().set_restore_warning(restore_warning);
+        eventual.reporter().set_field_warnings(restore_warning);
         eventual.start_tasks(local_addr);
         Ok(RunningEventual::new(eventual, ()))
     }

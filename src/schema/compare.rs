@@ -60,6 +60,18 @@ impl Schema {
         self.compare_with(writer).unwritten_fields
     }
 
+    /// Returns a function that gives this schema's paths for a field's path in `writer`. They differ
+    /// if the field's type was renamed.
+    pub(super) fn path_translation(&self, writer: &Schema) -> impl Fn(&str) -> Vec<String> + use<> {
+        let pairs = self.compare_with(writer).visited;
+        move |path| {
+            let (owner, field) = path.split_once('.').unwrap_or_default();
+            let pairs = pairs.iter().filter(|(_, written, _)| display_name(written) == owner);
+            let paths = Vec::from_iter(pairs.map(|(name, ..)| field_path(name, field)));
+            if paths.is_empty() { vec![path.to_owned()] } else { paths }
+        }
+    }
+
     fn compare_with<'a>(&'a self, writer: &'a Schema) -> SchemaComparison<'a> {
         let mut comparison = SchemaComparison {
             reader: self,
@@ -83,6 +95,20 @@ pub(super) struct MissingField {
     pub(super) owner: String,
     pub(super) name: String,
     pub(super) value_type: Type,
+    /// The paths of the fields that only the reader has in that type.
+    pub(super) added: Vec<String>,
+}
+
+impl MissingField {
+    /// Returns the field's path, with the writer's name for its type.
+    pub(super) fn written_path(&self) -> String {
+        field_path(&self.owner, &self.name)
+    }
+
+    /// Whether `paths` has this field, under either name of its type.
+    pub(super) fn is_in(&self, paths: &BTreeSet<String>) -> bool {
+        paths.contains(&self.path) || paths.contains(&self.written_path())
+    }
 }
 
 /// A type, and the name under which the schema records its fields or variants.
@@ -375,19 +401,17 @@ impl SchemaComparison<'_> {
 
         let denies_unknown_fields =
             self.reader.name_indexes.get(reader_name).is_some_and(|names| !names.accepts_unknown);
+        let added_paths =
+            Vec::from_iter(added.iter().map(|(name, _)| field_path(reader_name, name)));
         for name in removed {
             self.missing_fields.push(MissingField {
                 path: field_path(reader_name, name),
                 owner: writer_name.to_owned(),
                 name: name.clone(),
                 value_type: writer_fields[name].value_type.clone(),
+                added: added_paths.clone(),
             });
-            self.record(
-                &field_path(reader_name, name),
-                Incompatibility::Gone(
-                    added.iter().map(|(name, _)| field_path(reader_name, name)).collect(),
-                ),
-            );
+            self.record(&field_path(reader_name, name), Incompatibility::Gone(added_paths.clone()));
             if denies_unknown_fields {
                 self.record_unreadable(
                     &field_path(reader_name, name),

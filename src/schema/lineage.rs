@@ -1,235 +1,203 @@
-//! Decides what a node could lose by loading a state that another application version saved.
+//! Decides whether a build may continue from the state of another build.
 //!
-//! A node loads a state only if it then holds the same values as a member that has applied every
-//! command, unless the developer has declared the loss. That rules out two kinds of state:
+//! **A build never drops a value unless its own `MAY_LOSE` names the field.** No rule asks which
+//! build is newer, because a hotfix of an old branch and a deliberate removal are the same program.
 //!
-//! 1. A *later* version saved it, with a value other than the default in a field that the reader
-//!    lacks.
-//! 2. It lacks a field of the reader, because its writer had *removed* that field. The reader would
-//!    start from the field's default, while other members still have its values.
+//! 1. A build that lacks an undeclared field is refused whatever the stored values are, because
+//!    the log may imply values that are in no file.
+//! 2. The exception is a *young* field: the cluster has run a build with the same commands that
+//!    lacked it too, and whose `RELEASE` was no lower. Only a release guard, a new command or a new
+//!    parameter may fill a new field. The guard cannot be active, and replay refuses the other two,
+//!    so it is enough to scan the saved state for values.
+//! 3. A build is refused if the state has discarded one of its fields, because other members may
+//!    still have the values.
 //!
-//! An upgrade that removes a field declares its loss, and so does `StateMachine::MAY_LOSE`.
-//!
-//! A new member has no history from which to tell the order of two versions, so each saved state
-//! carries its writer's [`Lineage`].
-//!
-//! # Limits
-//!
-//! - A schema that the cluster has never run counts as an upgrade.
-//! - A restore continues the backup's schema history only if the state's schema is unchanged.
-//! - An upgrade that replaces members is recorded only if it adds a field. A removal then needs
-//!   `MAY_LOSE`, because a new member cannot tell it from a rollback.
-//! - Types with the same name count as one, because a field's path has no module.
-//! - A lagging member that a rolling upgrade has yet to reach may catch up from a state that lacks
-//!   a removed field. It has the field's default until its own upgrade.
-//! - Older sixbells builds save no lineage. Their states are checked only by a node that has itself
-//!   been rolled back.
+//! A missing record of a young field can only cause a refusal.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    app_schema::{AppSchema, WriterSchema, fingerprint},
+    Schema,
+    app_schema::{AppSchema, WriterSchema},
+    compare::MissingField,
     defaults::{DroppedFields, FieldDefaults},
-    history::{RetiredSchemas, SchemaHistory},
+    history::SchemaHistory,
+    rules::dropped_field_reason,
 };
 
-/// What the writer of a state knew of the versions before it. It is stored by field name, so the
-/// serialized names must not change.
+/// A build's `RELEASE`, and the fingerprint of its command schema.
+type Build = (u32, u64);
+
+/// What a node knows of the state's earlier fields. This and the following types are stored by
+/// field name, so the serialized names must not change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FieldHistory {
+    /// The builds that ran before each field was added, by path.
+    added: BTreeMap<String, BTreeSet<Build>>,
+    /// The paths of the fields whose values this node has discarded.
+    pub(super) discarded: BTreeSet<String>,
+}
+
+/// The removals and upgrades that `7095c113` and earlier releases inferred. They treat a record
+/// without this as absent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Inferred {
+    /// The paths of removed fields. In a [`Lineage`], these are the discarded ones.
+    pub(super) gone: BTreeSet<String>,
+    /// The IDs of the schemas that the cluster ran under those releases.
+    pub(super) replaced: BTreeSet<u64>,
+}
+
+/// What a saved state records about its writer, besides the schema.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     #[serde(rename = "release")]
     app_version: u32,
-    #[serde(rename = "past")]
-    pub(crate) retired: RetiredSchemas,
+    past: Inferred,
     /// The defaults of the state's fields.
     defaults: FieldDefaults,
+    /// The fingerprint of the writer's command schema. `7095c113` records neither this nor `added`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    commands: Option<u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    added: BTreeMap<String, BTreeSet<Build>>,
 }
 
-/// Why a node loads a state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum LoadReason {
-    /// This application version has not held a state on this node before.
-    #[default]
-    FirstState,
-    /// The same version restarts on its own data directory.
-    Restart,
-    /// A peer's state replaces the one that the node holds.
-    CatchUp,
-}
-
-/// What a reader could lose by loading a state.
-#[derive(Debug, Default, PartialEq)]
-pub(crate) struct StateLosses {
-    /// The fields of a later version that the reader lacks. None may hold a value.
-    pub(crate) dropped: DroppedFields,
-    /// A field of the reader that the writer had removed, and whose value is therefore unknown.
-    pub(crate) removed_by_writer: Option<String>,
+impl WriterSchema {
+    /// Returns a field of `reader` that this state has discarded.
+    pub(crate) fn returned_field(&self, reader: &AppSchema) -> Option<String> {
+        let lineage = self.lineage.as_ref()?;
+        // `7095c113` lets a field return if it is in `MAY_LOSE`, and its states must still load.
+        let is_waived =
+            |path: &String| lineage.commands.is_none() && reader.may_lose.contains(path);
+        let mut unsaved = self.state.missing_fields(&reader.state).into_iter();
+        unsaved
+            .find(|it| lineage.past.gone.contains(&it.path) && !is_waived(&it.path))
+            .map(|it| it.path)
+    }
 }
 
 impl SchemaHistory {
-    /// Returns the lineage for a state that `writer`, this node's version, saves.
+    /// Returns the lineage for a state that `writer`, this node's build, saves.
     pub(crate) fn lineage_of(&self, writer: &AppSchema) -> Lineage {
-        self.lineage(writer.app_version, writer.state_fingerprint())
+        let FieldHistory { added, discarded } = self.fields.clone().unwrap_or_default();
+        Lineage {
+            app_version: writer.app_version,
+            past: Inferred { gone: discarded, replaced: self.inferred.replaced.clone() },
+            defaults: self.defaults.get(&writer.state_fingerprint()).cloned().unwrap_or_default(),
+            commands: Some(writer.command_fingerprint()),
+            added,
+        }
     }
 
-    fn lineage(&self, app_version: u32, state_fingerprint: u64) -> Lineage {
-        let defaults = self.defaults.get(&state_fingerprint).cloned().unwrap_or_default();
-        Lineage { app_version, retired: self.retired.clone(), defaults }
-    }
-
-    /// Returns what `reader`, this node's version, could lose by loading a state of `writer`.
-    pub(crate) fn losses(
+    /// Returns the fields of `writer` that `reader` lacks, and that must hold only their defaults.
+    ///
+    /// # Errors
+    /// Returns the reason if `reader` is refused whatever the values are.
+    pub(crate) fn fields_at_risk(
         &self,
         reader: &AppSchema,
         writer: &WriterSchema,
-        reason: LoadReason,
-    ) -> StateLosses {
-        let mut losses = StateLosses::default();
+    ) -> Result<DroppedFields, String> {
+        let mut at_risk = DroppedFields::default();
         if writer.state == reader.state {
-            return losses;
+            return Ok(at_risk);
         }
-        let Lineage { app_version, retired, defaults } = match &writer.lineage {
-            Some(lineage) => lineage.clone(),
-            // The directory's history stands in for the lineage. It forgets the writer's defaults
-            // after the rollback, so checking again at a restart could refuse a harmless state.
-            None if self.is_rolled_back && reason != LoadReason::Restart => {
-                self.lineage(reader.app_version, fingerprint(&writer.state))
+        if let Some(path) = writer.returned_field(reader) {
+            return Err(format!(
+                "the snapshot lacks the field `{path}`, because an application version has removed \
+                 it. This node would give it another value than the members that still have it. \
+                 The data is untouched. If that removal is being rolled out, upgrade this node \
+                 next. Otherwise, deploy this logic without the field, or give the field a new \
+                 name. See docs/upgrades.md#roll-back"
+            ));
+        }
+
+        if let Some(reason) = self.undeclared_removal(reader, writer) {
+            return Err(reason);
+        }
+
+        let may_lose = self.may_lose(reader);
+        if reader.state.missing_fields(&writer.state).iter().any(|it| !it.is_in(&may_lose)) {
+            // A table's older rows may have the field under an alias.
+            let with_aliases = writer.state.fields_missing_from(&reader.state);
+            at_risk.extend(with_aliases, writer.lineage.as_ref().map(|it| &it.defaults), &may_lose);
+        }
+        Ok(at_risk)
+    }
+
+    /// Describes a field of `writer` that `reader` lacks, and that is neither declared nor young.
+    pub(super) fn undeclared_removal(
+        &self,
+        reader: &AppSchema,
+        writer: &WriterSchema,
+    ) -> Option<String> {
+        let may_lose = self.may_lose(reader);
+        let field = reader.state.missing_fields(&writer.state).into_iter().find(|field| {
+            !field.is_in(&may_lose) && !self.is_young(field, reader, writer.lineage.as_ref())
+        })?;
+        Some(dropped_field_reason(&field.path, &field.added))
+    }
+
+    fn is_young(&self, field: &MissingField, reader: &AppSchema, writer: Option<&Lineage>) -> bool {
+        let paths = [field.path.clone(), field.written_path()];
+        let records = [self.fields.as_ref().map(|it| &it.added), writer.map(|it| &it.added)];
+        let mut builds = Vec::<Build>::new();
+        for added in records.into_iter().flatten() {
+            builds.extend(paths.iter().filter_map(|path| added.get(path)).flatten());
+        }
+        if builds.iter().any(|(release, commands)| {
+            reader.app_version <= *release && reader.command_fingerprint() == *commands
+        }) {
+            return true;
+        }
+
+        // Earlier releases record only which schemas have run. An ID omits the `RELEASE`.
+        let has_run = |past: &Inferred| past.replaced.contains(&reader.id());
+        let is_raised = writer.is_some_and(|it| reader.app_version > it.app_version)
+            || builds.iter().any(|(release, _)| reader.app_version > *release);
+        !is_raised && (has_run(&self.inferred) || writer.is_some_and(|it| has_run(&it.past)))
+    }
+
+    /// Records that `reader`, this node's build, continues from a state that `writer` has held.
+    pub(crate) fn continue_from(&mut self, reader: &AppSchema, writer: &WriterSchema) {
+        let may_lose = self.may_lose(reader);
+        let fields = self.fields.get_or_insert_default();
+        let dropped = reader.state.missing_fields(&writer.state).into_iter();
+        fields.discarded.extend(dropped.filter(|it| it.is_in(&may_lose)).map(|it| it.path));
+
+        if let Some(lineage) = &writer.lineage {
+            let rename = reader.state.path_translation(&writer.state);
+            fields.discarded.extend(lineage.past.gone.iter().flat_map(|path| rename(path)));
+            for (path, builds) in &lineage.added {
+                for path in rename(path) {
+                    fields.added.entry(path).or_default().extend(builds);
+                }
             }
-            None => return losses,
-        };
 
-        let is_earlier = self.is_rolled_back || retired.precedes(reader, app_version);
-        let mut known = self.retired.clone();
-        known.merge(retired.clone());
-        if is_earlier {
-            let mut removed = known.removed_fields.clone();
-            removed.retain(|path| !known.state_returns.is_back(path));
-            removed.extend(reader.may_lose.iter().cloned());
-            let lacked = writer.state.fields_missing_from(&reader.state);
-            losses.dropped.extend(lacked, Some(&defaults), &removed);
+            // The log may still imply values for a field that the writer has discarded.
+            for field in writer.state.missing_fields(&reader.state) {
+                if let Some(commands) = lineage.commands
+                    && !field.is_in(&lineage.past.gone)
+                {
+                    let builds = fields.added.entry(field.written_path()).or_default();
+                    builds.insert((lineage.app_version, commands));
+                }
+            }
         }
+        fields.discard(may_lose, &reader.state);
+    }
+}
 
-        // A member that a rolling upgrade has yet to reach must be able to catch up, unless that
-        // upgrade's removal is being rolled back.
-        let awaits_removal = |path: &str| {
-            is_earlier && reason != LoadReason::FirstState && !known.state_returns.is_back(path)
-        };
-        let unsaved = writer.state.missing_fields(&reader.state).into_iter();
-        losses.removed_by_writer = unsaved.map(|field| field.path).find(|path| {
-            retired.removed_fields.contains(path)
-                && !reader.may_lose.contains(path)
-                && !awaits_removal(path)
-        });
-        losses
+impl FieldHistory {
+    /// Adds `paths` to the discarded fields, and forgets those that `state` has.
+    pub(super) fn discard(&mut self, paths: BTreeSet<String>, state: &Schema) {
+        self.discarded.extend(paths);
+        self.discarded.retain(|path| !state.has_field(path));
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use serde::de::DeserializeOwned;
-
-    use super::{LoadReason::*, *};
-    use crate::schema::Schema;
-
-    #[derive(Serialize, Deserialize)]
-    #[serde(rename = "Shop")]
-    struct Plain {
-        revenue: u64,
-    }
-
-    #[derive(Serialize, Deserialize)]
-    #[serde(rename = "Shop")]
-    struct Tipped {
-        revenue: u64,
-        #[serde(default)]
-        tips: u64,
-    }
-
-    /// A version with the state `S`. `Query` tells apart versions that have the same state.
-    fn version<S: DeserializeOwned, Query: DeserializeOwned>(may_lose: &[&str]) -> AppSchema {
-        AppSchema::new(0, may_lose, [Schema::default(), Schema::of::<Query>(), Schema::of::<S>()])
-    }
-
-    fn plain() -> AppSchema {
-        version::<Plain, ()>(&[])
-    }
-
-    fn tipped() -> AppSchema {
-        version::<Tipped, ()>(&[])
-    }
-
-    /// The history of a node that has run each of `versions`.
-    fn history(versions: &[AppSchema]) -> SchemaHistory {
-        let mut history = SchemaHistory::default();
-        for version in versions {
-            history.record_start(version);
-        }
-        history
-    }
-
-    /// The trailer of a state that the last of `versions` saves.
-    fn saved_by(versions: &[AppSchema]) -> WriterSchema {
-        let writer = versions.last().unwrap();
-        writer.writer_schema(&[], Some(history(versions).lineage_of(writer)))
-    }
-
-    fn losses(versions: &[AppSchema], writer: &WriterSchema, reason: LoadReason) -> StateLosses {
-        history(versions).losses(versions.last().unwrap(), writer, reason)
-    }
-
-    #[test]
-    fn field_of_a_later_version_is_at_risk_whatever_the_reason() {
-        let writer = saved_by(&[plain(), tipped()]);
-
-        // A repair puts a peer's snapshot into the directory, so even a restart can meet one.
-        for reason in [FirstState, Restart, CatchUp] {
-            assert!(losses(&[plain()], &writer, reason).dropped.contains("Shop.tips"));
-        }
-    }
-
-    #[test]
-    fn declared_loss_is_no_risk() {
-        let losing = version::<Plain, ()>(&["Shop.tips"]);
-        let by_may_lose = losses(&[losing], &saved_by(&[plain(), tipped()]), FirstState);
-        let by_upgrade = losses(&[tipped(), plain()], &saved_by(&[tipped()]), FirstState);
-
-        assert_eq!(by_may_lose, StateLosses::default());
-        assert_eq!(by_upgrade, StateLosses::default());
-    }
-
-    #[test]
-    fn only_a_member_that_awaits_its_upgrade_may_lack_a_removed_field() {
-        let writer = saved_by(&[tipped(), plain()]);
-        let is_refused = |versions: &[AppSchema], reason| {
-            losses(versions, &writer, reason).removed_by_writer.is_some()
-        };
-
-        assert!(!is_refused(&[tipped()], CatchUp));
-        assert!(!is_refused(&[tipped()], Restart));
-        assert!(is_refused(&[tipped()], FirstState), "a new member");
-        assert!(is_refused(&[tipped(), plain(), tipped()], CatchUp), "a rollback");
-        assert!(is_refused(&[tipped(), plain(), version::<Tipped, u8>(&[])], CatchUp), "a reuse");
-        assert!(!is_refused(&[version::<Tipped, ()>(&["Shop.tips"])], FirstState));
-    }
-
-    #[test]
-    fn state_without_a_lineage_is_checked_only_by_a_rollback() {
-        let writer = tipped().writer_schema(&[], None);
-        let rolled_back = [plain(), tipped(), plain()];
-
-        assert!(losses(&rolled_back, &writer, FirstState).dropped.contains("Shop.tips"));
-        assert_eq!(losses(&rolled_back, &writer, Restart), StateLosses::default());
-        assert_eq!(losses(&[plain()], &writer, FirstState), StateLosses::default());
-    }
-
-    #[test]
-    fn deployment_that_has_reused_a_name_keeps_loading_its_states() {
-        let versions = [tipped(), plain(), version::<Tipped, u8>(&[])];
-
-        for writer in [plain().writer_schema(&[], None), saved_by(&versions)] {
-            for reason in [FirstState, Restart, CatchUp] {
-                assert_eq!(losses(&versions, &writer, reason), StateLosses::default());
-            }
-        }
-    }
-}
+mod tests;

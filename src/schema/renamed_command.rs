@@ -1,7 +1,7 @@
 //! Detects a command variant that appears to have been renamed without an alias.
 //!
 //! In a cluster, such a command is refused under both names until the upgrade ends, and a node
-//! cannot replay the logged ones. A command that is only removed is accepted, like a field.
+//! cannot replay the logged ones. A command that is only removed is accepted, because replay reports it.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,9 @@ impl Schema {
 
     /// Returns why these commands must not replace those of `writer`: a variant has vanished, and a
     /// new one has the same fields. `may_lose` exempts a variant by its path.
+    ///
+    /// After a rollback, the variant that `writer` has dropped deliberately is the one that appears,
+    /// so `may_lose` must cover both versions.
     pub(super) fn renamed_command(
         &self,
         writer: &Schema,
@@ -24,7 +27,6 @@ impl Schema {
         let owner = display_name(self.root_enum()?.0);
         let mut vanished = writer.variants_missing_from(self);
         let mut appeared = self.variants_missing_from(writer);
-        // After a rollback, the variant that was dropped deliberately is the one that appears.
         for variants in [&mut vanished, &mut appeared] {
             variants.retain(|(name, _)| !may_lose(&format!("{owner}::{name}")));
         }

@@ -51,6 +51,14 @@ fn startup_rejection(versions: &[AppSchema], logged: &[u8]) -> Option<String> {
         .last()?
 }
 
+fn history_of(versions: &[&AppSchema]) -> SchemaHistory {
+    let mut history = SchemaHistory::default();
+    for version in versions {
+        history.record_start(version);
+    }
+    history
+}
+
 fn encoded_payment() -> Vec<u8> {
     encode(&first::C::Pay { to: 1, amount: 100 })
 }
@@ -156,7 +164,7 @@ fn renamed_field_fails_startup_with_both_remedies() {
         startup_rejection(&[old.clone(), app_schema::<renamed::C>(0, &[])], &encoded_payment())
             .unwrap();
     for part in [
-        "`amount` of `C::Pay`",
+        "`C::Pay.amount`",
         "renamed to `cents`",
         "alias = \"amount\"",
         "\"C::Pay.amount\" in `StateMachine::MAY_LOSE`",
@@ -182,25 +190,19 @@ fn renamed_field_fails_startup_with_both_remedies() {
 }
 
 #[test]
-fn earlier_removal_is_not_mistaken_for_rename() {
-    let versions = [
-        app_schema::<first::C>(0, &[]),
-        app_schema::<fewer::C>(0, &[]),
-        app_schema::<renamed::C>(0, &[]),
-    ];
-    assert_eq!(startup_rejection(&versions, &encoded_payment()), None);
-}
+fn removed_parameter_needs_its_entry_while_the_log_sets_it() {
+    let first = app_schema::<first::C>(0, &[]);
+    let declared = app_schema::<fewer::C>(0, &["C::Pay.amount"]);
+    let undeclared = app_schema::<fewer::C>(0, &[]);
+    let rejection = |versions: &[&AppSchema], logged: &[u8]| {
+        startup_rejection(&Vec::from_iter(versions.iter().copied().cloned()), logged)
+    };
 
-#[test]
-fn reintroduced_field_is_checked_again() {
-    let [first, fewer] = [app_schema::<first::C>(0, &[]), app_schema::<fewer::C>(0, &[])];
-    assert!(
-        startup_rejection(
-            &[first.clone(), fewer, first, app_schema::<renamed::C>(0, &[])],
-            &encoded_payment()
-        )
-        .is_some()
-    );
+    assert!(rejection(&[&first, &undeclared], &encoded_payment()).is_some());
+    assert_eq!(rejection(&[&first, &declared], &encoded_payment()), None);
+    assert!(rejection(&[&first, &declared, &undeclared], &encoded_payment()).is_some());
+    let later = encode(&fewer::C::Pay { to: 1 });
+    assert_eq!(rejection(&[&first, &declared, &undeclared], &later), None);
 }
 
 #[test]
@@ -210,46 +212,19 @@ fn new_parameter_needs_a_default_on_a_new_member_too() {
 
     let on_upgrade = startup_rejection(&[fewer.clone(), first.clone()], &logged).unwrap();
     assert!(on_upgrade.contains("`C::Pay.amount` has no default"), "{on_upgrade}");
-    assert_eq!(first.rejection_reason(&fewer, &BTreeSet::new()), Some(on_upgrade));
+    assert_eq!(history_of(&[&fewer]).joiner_refusal(&first), Some(on_upgrade));
 
     let declared = app_schema::<first::C>(0, &["C::Pay.amount"]);
     assert_eq!(startup_rejection(&[fewer, declared], &logged), None);
 }
 
 #[test]
-fn parameter_that_returns_can_be_removed_again() {
-    let mut lagging = SchemaHistory::default();
-    lagging.record_start(&app_schema::<more::C>(0, &[]));
-    let mut canary = lagging.clone();
+fn new_member_must_know_or_declare_every_parameter() {
+    let leader = history_of(&[&app_schema::<more::C>(0, &[])]);
 
-    for release in 1..=4 {
-        let is_back = release % 2 == 0;
-        let version = if is_back { app_schema::<more::C> } else { app_schema::<first::C> };
-
-        canary.record_start(&version(release, &[]));
-        canary.merge_from_peer(1, 2, lagging.clone());
-        lagging.merge_from_peer(2, 1, canary.clone());
-        for history in [&canary, &lagging] {
-            assert_eq!(history.is_removed_parameter("C::Pay.fee"), !is_back, "release {release}");
-        }
-        lagging.record_start(&version(release, &[]));
-    }
-}
-
-#[test]
-fn new_member_learns_version_order_from_peers() {
-    let [first, more] = [app_schema::<first::C>(0, &[]), app_schema::<more::C>(0, &[])];
-    let (mut old_member, mut new_member) = (SchemaHistory::default(), SchemaHistory::default());
-    old_member.record_start(&first);
-    old_member.record_start(&more);
-    new_member.record_start(&more);
-    new_member.merge_from_peer(2, 1, old_member);
-    let with_fee = encode(&more::C::Pay { to: 1, amount: 100, fee: 30 });
-    assert!(new_member.record_start(&first).rejection_reason(&first, Some(&with_fee)).is_some());
-    assert!(
-        first.rejection_reason(&more, &BTreeSet::new()).unwrap().contains("without `C::Pay.fee`"),
-        "the older version must not be added as a member either"
-    );
+    let refusal = leader.joiner_refusal(&app_schema::<first::C>(0, &[])).unwrap();
+    assert!(refusal.contains("without `C::Pay.fee`"), "{refusal}");
+    assert_eq!(leader.joiner_refusal(&app_schema::<first::C>(0, &["C::Pay.fee"])), None);
 }
 
 #[test]
@@ -269,15 +244,18 @@ fn alias_is_required_while_log_uses_it() {
 
 #[test]
 fn rollback_is_rejected_only_if_log_sets_unknown_field() {
-    let versions = [
-        app_schema::<first::C>(0, &[]),
-        app_schema::<more::C>(0, &[]),
-        app_schema::<first::C>(0, &[]),
-    ];
-    let with_fee =
-        |fee| startup_rejection(&versions, &encode(&more::C::Pay { to: 1, amount: 100, fee }));
-    assert_eq!(with_fee(0), None);
-    assert!(with_fee(30).unwrap().contains("`C::Pay.fee`"));
+    let [first, more] = [app_schema::<first::C>(0, &[]), app_schema::<more::C>(0, &[])];
+    let rejection = |history: &SchemaHistory, fee| {
+        let logged = encode(&more::C::Pay { to: 1, amount: 100, fee });
+        history.clone().record_start(&first).rejection_reason(&first, Some(&logged))
+    };
+
+    let mut history = history_of(&[&first, &more]);
+    assert!(rejection(&history, 0).is_some(), "without a recorded default, 0 may be a value");
+
+    history.record_defaults(more.command_fingerprint(), &defaults::FieldDefaults::of::<more::C>());
+    assert_eq!(rejection(&history, 0), None);
+    assert!(rejection(&history, 30).unwrap().contains("`C::Pay.fee`"));
 }
 
 #[test]
@@ -298,13 +276,13 @@ fn defaults_are_learned_from_peers() {
     let mut peer = local.clone();
     peer.record_start(&more);
     local.merge_from_peer(1, 2, peer.clone());
-    let assumed = local.newer_command_fields(&first);
+    let assumed = local.parameters_of_others(&first, &BTreeSet::new());
 
     peer.record_defaults(more.command_fingerprint(), &defaults::FieldDefaults::of::<more::C>());
     local.merge_from_peer(1, 2, peer);
     local.prune(|_| true);
 
-    assert_ne!(local.newer_command_fields(&first), assumed);
+    assert_ne!(local.parameters_of_others(&first, &BTreeSet::new()), assumed);
 }
 
 #[test]
@@ -332,8 +310,6 @@ fn unreachable_member_is_checked_against_last_known_schema() {
         reads(&history, more::C::Refund(1)),
         Readability::Unreadable("`C`: unknown variant `Refund`".into())
     );
-    history.retired.removed_fields.insert("C::Pay.fee".into());
-    assert_eq!(reads(&history, pay(3)), Readability::Readable);
     assert!(history.prune(|node| node == 3) && !history.record_member_schema(4, Some(7)));
     assert_eq!(history.readability(7, &encoded_payment(), |_| true), Readability::Unknown);
 }
@@ -414,7 +390,9 @@ fn new_state_field_is_reported_once_unless_the_version_increases() {
     let upgrade_and_restart = [first(), with_state::<more::C>(0), with_state::<more::C>(0)];
     assert_eq!(reported(&upgrade_and_restart), ["C::Pay.fee"]);
     assert!(reported(&[first(), with_state::<more::C>(1)]).is_empty());
-    assert!(reported(&[first(), with_state::<fewer::C>(0), first()]).is_empty(), "a rollback");
+    let mut removal = with_state::<fewer::C>(0);
+    removal.may_lose.insert("C::Pay.amount".into());
+    assert!(reported(&[first(), removal, first()]).is_empty(), "a rollback");
 }
 
 types! {

@@ -265,6 +265,8 @@ pub(super) fn minimal_samples<T: Serialize + DeserializeOwned>() -> (Schema, Vec
     let mut tracer = SchemaTracer::new(&probe_at::<T>, Purpose::Stored);
     let schema = tracer.trace();
     tracer.deserialize_root = &encode_root;
+    // The names must be those of the stored schema, but the samples may be as good as any.
+    tracer.state.purpose = Purpose::Thorough;
 
     let mut samples = Vec::new();
     for (owner, path) in std::mem::take(&mut tracer.structs_with_defaults) {

@@ -11,8 +11,6 @@
 //!   regardless of the declared application versions.
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
-//! - A node has stored the leader's schema history before it becomes a member.
-//! - Each founder has stored the other founders' histories before the cluster forms.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +18,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -97,81 +94,8 @@ impl<R: Runtime> SchemaChecker<R> {
         reply.map_err(|error| Error::unavailable(error.to_string()))?
     }
 
-    /// Gives a node that is about to join the schemas that the cluster has run, without which it
-    /// would take a rollback for a removal. Its own probes could come too late.
-    pub(crate) async fn share_schemas(
-        &self,
-        node: NodeId,
-        addr: &str,
-        probe: &NodeInfo,
-        deadline: R::Instant,
-    ) -> Result<(), Error> {
-        if !self.ctx.schemas.has_retired_schemas() && !self.has_other_schema(probe) {
-            return Ok(());
-        }
-
-        let history = self.ctx.schemas.encode_history().into();
-        let request = rpc::ShareSchemas { node: self.ctx.identity.node, history };
-        let timeout = self.ctx.request_deadline(deadline) - R::Instant::now();
-        self.send_history(node, addr, request, timeout).await
-    }
-
-    /// Gives each founder the others' histories if their schemas differ, so that they all know which
-    /// is older. `reports` has the address and probe response of every founder but this one.
-    ///
-    /// The coordinator relays the histories, because the others need not reach each other yet. An
-    /// error names the founder that has failed.
-    pub(crate) async fn exchange_founder_schemas(
-        &self,
-        reports: &[(NodeId, &str, NodeInfo)],
-    ) -> Result<(), (NodeId, Error)> {
-        let local = self.ctx.schemas.fingerprints();
-        if reports.iter().all(|(.., probe)| probe.schemas == Some(local)) {
-            return Ok(());
-        }
-
-        let local_id = self.ctx.identity.node;
-        let mut histories = vec![(local_id, Bytes::from(self.ctx.schemas.encode_history()))];
-        for (node, addr, _) in reports {
-            let history = self.fetch_schema(*node, addr).await.map_err(|error| (*node, error))?;
-            self.handle_share_schemas(*node, &history).await.map_err(|error| (local_id, error))?;
-            histories.push((*node, history.into()));
-        }
-
-        for (node, addr, _) in reports {
-            for (owner, history) in histories.iter().filter(|(owner, _)| owner != node) {
-                let request = rpc::ShareSchemas { node: *owner, history: history.clone() };
-                let sent = self.send_history(*node, addr, request, self.ctx.config.request_timeout);
-                sent.await.map_err(|error| (*node, error))?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn send_history(
-        &self,
-        node: NodeId,
-        addr: &str,
-        request: rpc::ShareSchemas,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
-        let reply = request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
-        reply.map_err(|error| Error::unavailable(error.to_string()))?
-    }
-
-    pub(crate) async fn handle_share_schemas(
-        &self,
-        owner: NodeId,
-        history: &[u8],
-    ) -> Result<(), Error> {
-        let node = self.ctx.identity.node;
-        self.ctx.schemas.inherit_history(node, owner, history);
-        self.ctx.schemas.persist_inherited::<R>(node).await
-    }
-
     /// Whether a probed node reports another command or state schema than this node's.
-    pub(crate) fn has_other_schema(&self, probe: &NodeInfo) -> bool {
+    fn has_other_schema(&self, probe: &NodeInfo) -> bool {
         let local = self.ctx.schemas.fingerprints();
         probe.schemas.is_some_and(|peer| (peer.command, peer.state) != (local.command, local.state))
     }
@@ -406,7 +330,7 @@ impl<R: Runtime> SchemaChecker<R> {
 }
 
 /// The error for a command that `node` would misinterpret, as `consequence` describes.
-pub(super) fn not_upgraded(node: NodeId, consequence: &str) -> Error {
+fn not_upgraded(node: NodeId, consequence: &str) -> Error {
     Error::refused(
         ErrorCode::OlderRelease,
         format!(

@@ -207,7 +207,8 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
             errors.extend(refusal.map(|why| match what {
                 "query" => format!(
                     "queries from version {old_version} would be rejected or decoded incorrectly \
-                     because of a change to {}",
+                     because of a change to {}. To accept that, list \"{place}\" in \
+                     `StateMachine::MAY_LOSE`",
                     difference.subject()
                 ),
                 _ => format!("a node would not start: {why}"),
@@ -240,10 +241,6 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
                 ));
             }
         }
-    }
-
-    if let Some(why) = current.state.moved_collection(&previous.state, &may_lose) {
-        errors.push(format!("a node would not start: {why}"));
     }
 
     let lines = |lines: Vec<String>| {
@@ -282,8 +279,10 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
     }
 
     for difference in previous.state.differences(&current.state) {
-        let blocker = decode_failure(&difference)
-            .or_else(|| difference.refusal(&|_| false).map(|_| difference.subject()));
+        // An old member ignores a new field for as long as it holds only its default.
+        let is_changed = matches!(difference.harm, Incompatibility::Changed(_));
+        let blocker =
+            decode_failure(&difference).or_else(|| is_changed.then(|| difference.subject()));
         notes.extend(blocker.map(|why| {
             format!(
                 "a member on version {old_version} cannot install a newer snapshot until it is upgraded: \

@@ -66,9 +66,11 @@ impl<R: Runtime> HealthReporter<R> {
         self.health.warnings.set(WarningKind::Settings, text);
     }
 
-    /// Raises the permanent warning about fields that a restore has dropped, if there is one.
-    pub(crate) fn set_restore_warning(&self, text: Option<String>) {
-        self.health.warnings.set(WarningKind::RestoreDroppedFields, text);
+    /// Raises the permanent warnings about fields that a restore or an earlier version has dropped.
+    pub(crate) fn set_field_warnings(&self, restore_warning: Option<String>) {
+        self.health.warnings.set(WarningKind::RestoreDroppedFields, restore_warning);
+        let undeclared = self.ctx.schemas.undeclared_removals_warning();
+        self.health.warnings.set(WarningKind::UndeclaredRemovals, undeclared);
     }
 
     /// Warns while a loopback address keeps the other members from connecting.

@@ -42,21 +42,10 @@ impl<R: Runtime> Bootstrap<R> {
         self.pending_restore.lock()
     }
 
-    /// Stores the schemas that the backup's cluster had retired, if a restore is pending. Without
-    /// them, the new cluster would take a rollback for a removal.
-    pub(super) async fn inherit_history_of_backup(&self) -> Result<(), Error> {
-        let retired = self.pending_restore().as_ref().and_then(PendingRestore::history_to_inherit);
-        let Some(retired) = retired else { return Ok(()) };
-        self.ctx.schemas.inherit_from_backup(retired);
-        self.ctx.schemas.persist_inherited::<R>(self.ctx.identity.node).await
-    }
-
-    /// Bootstraps the cluster with these members and the state from the backup. `schemas_differ`
-    /// says whether a founder has another schema than this node.
+    /// Bootstraps the cluster with these members and the state from the backup.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<NodeId, Member>,
-        schemas_differ: bool,
     ) -> Result<(), Error> {
         // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
         // fails, the next one reads the file again.
@@ -79,12 +68,6 @@ impl<R: Runtime> Bootstrap<R> {
             mut applier, last_log_id: backup_last, copy_verbatim, fingerprint, ..
         } = loaded;
         let warning = applier.restore_warning();
-
-        // The old cluster may never have run another founder's build. Only this node's lineage then
-        // tells that founder that it would drop the fields of a later version.
-        if schemas_differ {
-            applier = self.ctx.schemas.with_local_lineage(applier);
-        }
 
         applier.enable_time();
 

@@ -52,8 +52,7 @@ use self::{
 };
 use super::{
     addresses::tracker::AddressTracker, context::NodeContext, probe::Prober, raft::errors,
-    schemas::SchemaChecker, shared::POLL_INTERVAL, snapshots::SnapshotService,
-    split_brain::fence::SplitBrainFence,
+    shared::POLL_INTERVAL, snapshots::SnapshotService, split_brain::fence::SplitBrainFence,
 };
 use crate::{
     error::Error,
@@ -81,7 +80,6 @@ struct Progress<R: Runtime> {
     /// When this node started waiting for the other founders.
     waiting_since: R::Instant,
     coordination: Option<Coordination>,
-    schemas_differ: bool,
 }
 
 /// When the next round of the bootstrap is due.
@@ -98,7 +96,6 @@ enum NextRound {
 pub(crate) struct Bootstrap<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prober: Arc<Prober<R>>,
-    schema_checker: Arc<SchemaChecker<R>>,
     addresses: Arc<AddressTracker<R>>,
     snapshots: Arc<SnapshotService<R>>,
     fence: Arc<SplitBrainFence>,
@@ -114,7 +111,6 @@ impl<R: Runtime> Bootstrap<R> {
     pub(super) fn new(
         ctx: &Arc<NodeContext<R>>,
         prober: &Arc<Prober<R>>,
-        schema_checker: &Arc<SchemaChecker<R>>,
         addresses: &Arc<AddressTracker<R>>,
         snapshots: &Arc<SnapshotService<R>>,
         fence: &Arc<SplitBrainFence>,
@@ -122,7 +118,6 @@ impl<R: Runtime> Bootstrap<R> {
         Arc::new(Self {
             ctx: ctx.clone(),
             prober: prober.clone(),
-            schema_checker: schema_checker.clone(),
             addresses: addresses.clone(),
             snapshots: snapshots.clone(),
             fence: fence.clone(),
@@ -136,11 +131,7 @@ impl<R: Runtime> Bootstrap<R> {
     /// once the node has a log, or is closed.
     pub(super) async fn run(&self) -> Result<(), Error> {
         let mut interval = FIRST_POLL_INTERVAL;
-        let mut progress = Progress {
-            waiting_since: R::Instant::now(),
-            coordination: None,
-            schemas_differ: false,
-        };
+        let mut progress = Progress { waiting_since: R::Instant::now(), coordination: None };
 
         while !self.is_initialized() {
             match self.run_round(&mut progress).await? {
@@ -204,7 +195,7 @@ impl<R: Runtime> Bootstrap<R> {
                 Ok(self.collect_commitments(progress, &poll).await)
             }
             Step::Collect => Ok(self.collect_commitments(progress, &poll).await),
-            Step::Found => self.found_cluster(progress, &poll).await,
+            Step::Found => self.found_cluster(&poll).await,
         }
     }
 
@@ -247,11 +238,9 @@ impl<R: Runtime> Bootstrap<R> {
         others.retain(|(node, _)| **node != coordinator);
         others.sort_by_key(|(node, _)| poll[node].is_some_and(|founder| founder.cluster_id == 0));
 
-        let mut reports = Vec::new();
         for (node, addr) in others {
             let reason = match self.prober.probe_with_identity(*node, addr, cluster_id).await {
                 Ok(reply) if coordination.is_commitment(*node, &self.to_founder(&reply)) => {
-                    reports.push((*node, addr.as_str(), reply));
                     continue;
                 }
                 Ok(_) => "has joined another cluster, or restarted on another volume".into(),
@@ -261,26 +250,13 @@ impl<R: Runtime> Bootstrap<R> {
             return NextRound::Soon;
         }
 
-        progress.schemas_differ =
-            reports.iter().any(|(.., probe)| self.schema_checker.has_other_schema(probe));
-
-        let exchanged = match self.inherit_history_of_backup().await {
-            Ok(()) => self.schema_checker.exchange_founder_schemas(&reports).await,
-            Err(error) => Err((coordinator, error)),
-        };
-        if let Err((node, error)) = exchanged {
-            let reason = format!("could not exchange schemas. Cause: {}", failure_reason(&error));
-            self.warn_bootstrap_blocked(node, &reason);
-            return NextRound::Soon;
-        }
-
         self.ctx.warnings.clear(WarningKind::BootstrapBlocked);
         coordination.all_committed = true;
         NextRound::Now
     }
 
     /// Stores the cluster's first entry, or the backup.
-    async fn found_cluster(&self, progress: &Progress<R>, poll: &Poll) -> Result<NextRound, Error> {
+    async fn found_cluster(&self, poll: &Poll) -> Result<NextRound, Error> {
         let members = self.ctx.cluster_meta.peers.iter().filter_map(|(node, addr)| {
             Some((*node, Member { addr: addr.clone(), disk: poll[node]?.disk_id }))
         });
@@ -292,7 +268,7 @@ impl<R: Runtime> Bootstrap<R> {
             return Ok(NextRound::Never);
         }
 
-        match self.bootstrap_from_backup(members, progress.schemas_differ).await {
+        match self.bootstrap_from_backup(members).await {
             Ok(()) => {
                 self.finish_restore().await;
                 Ok(NextRound::Never)

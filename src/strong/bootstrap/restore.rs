@@ -18,7 +18,6 @@ use crate::{
     error::StartError,
     machine::{erased::MachineVtable, table},
     runtime::Runtime,
-    schema::history::RetiredSchemas,
     storage::{ReadBackCheck, SnapshotLayout, SnapshotState, backup},
     strong::raft::state::ReplicatedState,
     types::ids::LogId,
@@ -39,11 +38,6 @@ impl PendingRestore {
         let loaded = LoadedBackup::load(machine, &path)?;
         let progress = RestoreProgress::new(loaded.state_bytes);
         Ok(Self { path, loaded: Some(loaded), progress })
-    }
-
-    /// Returns what the new cluster inherits of the old one's schema history.
-    pub(super) fn history_to_inherit(&self) -> Option<RetiredSchemas> {
-        self.loaded.as_ref()?.applier.history_to_inherit()
     }
 
     /// The progress of the restore, in percent.

@@ -69,7 +69,8 @@ impl DataCopy {
         let log = open_log(engine, dir).map_err(advise_new_copy)?;
 
         let history = markers::read_schema_history(&*disk).map_err(advise_new_copy)?;
-        let may_lose = &history.retired.removed_fields | &(machine.app_schema)().may_lose;
+        let mut may_lose = history.may_lose((machine.app_schema)());
+        may_lose.extend(history.last_started.into_iter().flat_map(|last| last.may_lose));
         Ok(Self { identity, machine, log, disk, may_lose })
     }
 

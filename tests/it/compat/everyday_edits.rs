@@ -111,19 +111,19 @@ fn stored_schema_keeps_one_shape_for_both_time_types() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn moved_collection_needs_may_lose_or_two_steps() {
-    let advice = "moved to `Archive.orders`";
+async fn moved_collection_needs_may_lose() {
+    let advice = "list \"Shop.orders\"";
     assert_refused::<moved::Shop>(&mut with_log().await, advice).await;
     let mut hosts = with_snapshot().await;
     assert_refused::<moved::Shop>(&mut hosts, advice).await;
-    assert_refused::<moved::Shop>(&mut hosts, "list \"Shop.orders\"").await;
 
-    // The snapshot still has the old field at each of these starts.
+    // The entry is needed for as long as the snapshot has the old field.
     hosts.start::<dropped::Shop>(1).await.shutdown().await;
-    hosts.start::<moved::Shop>(1).await.shutdown().await;
-
-    let mut hosts = with_snapshot().await;
-    hosts.start::<both::Shop>(1).await.shutdown().await;
+    assert_refused::<moved::Shop>(&mut hosts, advice).await;
+    let node = hosts.start::<dropped::Shop>(1).await;
+    let shop = dropped::ShopHandle::from(node.handle());
+    with_retries(async || shop.schedule(SystemTime::UNIX_EPOCH, Duration::ZERO).await).await;
+    snapshot_and_stop(node).await;
     hosts.start::<moved::Shop>(1).await.shutdown().await;
 }
 
@@ -144,7 +144,7 @@ async fn refusals_also_apply_in_eventual_mode() {
     node.shutdown().await;
 
     let error = hosts.try_start_eventual::<moved::Shop>(1).await.unwrap_err().to_string();
-    assert!(error.contains("moved to `Archive.orders`"), "{error}");
+    assert!(error.contains("list \"Shop.orders\""), "{error}");
 
     let error = match hosts.try_start_eventual::<both::Shop>(1).await {
         Ok(node) => format!("{:?}", node.ready()),

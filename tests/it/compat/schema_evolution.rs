@@ -13,6 +13,7 @@ trait VersionedCommand:
     Clone + std::fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static
 {
     const RELEASE: u32 = 0;
+    const MAY_LOSE: &[&str] = &[];
     fn adds(self) -> u64;
 }
 
@@ -33,6 +34,7 @@ impl<P> Default for Till<P> {
 
 impl<P: VersionedCommand> StateMachine for Till<P> {
     const RELEASE: u32 = P::RELEASE;
+    const MAY_LOSE: &[&str] = P::MAY_LOSE;
     type Command = P;
     type Response = u64;
     type Query = P;
@@ -49,13 +51,14 @@ impl<P: VersionedCommand> StateMachine for Till<P> {
 }
 
 macro_rules! programs {
-    ($($name:ident $release:literal { $($variants:tt)* } { $($adds:tt)* })*) => {$(
+    ($($name:ident $release:literal $(- $removed:literal)? { $($variants:tt)* } { $($adds:tt)* })*) => {$(
         #[derive(Clone, Debug, Serialize, Deserialize)]
         #[serde(rename = "Command")]
         enum $name { $($variants)* }
 
         impl VersionedCommand for $name {
             const RELEASE: u32 = $release;
+            const MAY_LOSE: &[&str] = &[$($removed)?];
             fn adds(self) -> u64 {
                 match self { $($adds)* }
             }
@@ -71,7 +74,7 @@ programs! {
     Signed 0 { Pay { amount: u64, #[serde(skip_deserializing)] by: u64 }, Tip } { Self::Pay { amount, by } => amount + by, Self::Tip => 1 }
     Noted 0 { Pay { amount: u64, note: Option<String> } } { Self::Pay { amount, .. } => amount }
     Fewer 0 { Pay { amount: u64 } } { Self::Pay { amount } => amount }
-    Bare 0 { Pay {}, Tip } { Self::Pay {} => 100, Self::Tip => 1 }
+    Bare 0 - "Command::Pay.amount" { Pay {}, Tip } { Self::Pay {} => 100, Self::Tip => 1 }
     Renamed 0 { Pay { #[serde(default)] cents: u64 }, Tip } { Self::Pay { cents } => cents, Self::Tip => 1 }
 }
 
@@ -193,10 +196,7 @@ async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
 async fn renamed_field_prevents_startup_and_joining() {
     let mut cluster = with_one_payment().await;
     let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
-    assert!(
-        error.contains("`amount` of `Command::Pay` is on disk but missing from this"),
-        "{error}"
-    );
+    assert!(error.contains("a command in the log has the field `Command::Pay.amount`"), "{error}");
     let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
     assert!(
         error.contains("renamed to `cents`"),
@@ -207,7 +207,7 @@ async fn renamed_field_prevents_startup_and_joining() {
     assert_eq!(pay(&old, "second", PAY).await, 200);
     let _new = cluster.start::<Till<Renamed>>(2).await;
     let error = old.add(2, addr(2)).await.unwrap_err().to_string();
-    assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
+    assert!(error.contains("`Command::Pay.amount`"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,7 +218,7 @@ async fn renamed_field_prevents_startup_in_eventual_mode() {
     old.shutdown().await;
 
     let error = cluster.try_start_eventual::<Till<Renamed>>(1).await.unwrap_err().to_string();
-    assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
+    assert!(error.contains("`Command::Pay.amount`"), "{error}");
 }
 
 /// Ignoring an unknown field, such as a query's filter, would produce a wrong result.

@@ -186,14 +186,28 @@ where
     }
 }
 
+/// Founds a cluster with plain rows, and upgrades it to `S`.
+async fn upgraded_tills<S: StateMachine>() -> (Hosts, Vec<Node<S>>) {
+    let mut hosts = Hosts::new(3, Config::default());
+    let mut founders = Vec::new();
+    for id in IDS {
+        founders.push(hosts.start::<Till<PlainRow>>(id).await);
+    }
+    for founder in &founders {
+        with_retries(async || founder.handle().read(()).await).await;
+    }
+
+    let mut nodes = Vec::new();
+    for (id, founder) in IDS.into_iter().zip(founders) {
+        founder.shutdown().await;
+        nodes.push(hosts.start(id).await);
+    }
+    (hosts, nodes)
+}
+
 #[tokio::test(start_paused = true)]
 async fn rolled_back_member_stops_at_a_value_that_was_written_while_it_was_down() {
-    let mut hosts = Hosts::new(3, Config::default());
-    let mut nodes = Vec::new();
-    for id in IDS {
-        hosts.start::<Till<PlainRow>>(id).await.shutdown().await;
-        nodes.push(hosts.start::<Till<TippedRow>>(id).await);
-    }
+    let (mut hosts, mut nodes) = upgraded_tills::<Till<TippedRow>>().await;
     let till = nodes[0].handle();
     with_retries(async || till.write(0.into()).await).await;
     sleep_secs(5).await; // The members exchange their schemas.
@@ -250,12 +264,7 @@ enum Source {
 
 /// Sells `ticket`, and rolls node 3 back. Returns why that node refuses to run, if it does.
 async fn rollback_refusal(ticket: &Ticket, source: Source) -> Option<String> {
-    let mut hosts = Hosts::new(3, Config::default());
-    let mut nodes = Vec::new();
-    for id in IDS {
-        hosts.start::<Till<PlainRow>>(id).await.shutdown().await;
-        nodes.push(hosts.start::<Till<Ticket>>(id).await);
-    }
+    let (mut hosts, nodes) = upgraded_tills::<Till<Ticket>>().await;
     with_retries(async || nodes[2].handle().read(()).await).await;
 
     if source == Source::Leader {

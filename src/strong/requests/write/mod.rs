@@ -37,7 +37,6 @@ use crate::{
     },
     strong::{
         context::{NodeContext, cluster_view::Leader},
-        schemas::not_upgraded,
         split_brain::fence::SplitBrainFence,
         upgrade::VersionGate,
     },
@@ -300,24 +299,11 @@ impl<R: Runtime> WriteService<R> {
             if !self.ctx.schemas.schemas_differ() {
                 return Ok(encoded);
             }
-            self.check_returned_parameters(&encoded)?;
             // Omit default values, whose fields another member may not know.
             return Ok(self.ctx.schemas.strip_unknown_defaults(&encoded));
         }
         // Boxed, because this only runs during a rolling upgrade.
         Box::pin(self.version_gate.downgrade_with_retry(command, encoded, deadline)).await
-    }
-
-    /// Rejects a command that sets a parameter which was once removed, until every member knows the
-    /// parameter again. The leader does so too, but only once it has fetched this node's schema.
-    fn check_returned_parameters(&self, command: &[u8]) -> Result<(), Error> {
-        let is_member = |node| self.ctx.membership().get_node(&node).is_some();
-        match self.ctx.schemas.find_ignored_returned_field(command, is_member) {
-            None => Ok(()),
-            Some((node, field)) => {
-                Err(not_upgraded(node, &format!("ignore `{field}` in this command")))
-            }
-        }
     }
 
     /// Returns the cluster version, waiting for it to be negotiated if necessary.

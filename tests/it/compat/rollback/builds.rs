@@ -66,8 +66,9 @@ build!(own_pay with_parameter { #[serde(default)] extra: BTreeSet<u32> } {
 } |shop| facts("extra", &shop.extra));
 
 // Reverts the parameter of `with_parameter`, and keeps its field.
-build!(parameter_reverted { #[serde(default)] extra: BTreeSet<u32> } {}
-    |shop| facts("extra", &shop.extra));
+build!(parameter_reverted { #[serde(default)] extra: BTreeSet<u32> } {
+    const MAY_LOSE: &[&str] = &["Command::Pay.extra"];
+} |shop| facts("extra", &shop.extra));
 
 // Brings the parameter back, along with another change.
 build!(own_pay parameter_relanded { #[serde(default)] extra: BTreeSet<u32> } {
@@ -178,16 +179,8 @@ macro_rules! narrow_and_wide {
 narrow_and_wide!(narrow_table, wide_table, Table);
 narrow_and_wide!(narrow_map, wide_map, BTreeMap);
 
-// Upgrading this to `base` removes a field.
+// Every payment fills this field, so only the log implies its value.
 build!(own_pay counting { #[serde(default)] payments: u32 } {
-    pub fn pay(&mut self, id: u32) {
-        self.paid.insert(id);
-        self.payments += 1;
-    }
-} |shop| facts("count", [shop.payments]));
-
-build!(own_pay counting_with_query { #[serde(default)] payments: u32 } {
-    pub fn one(&self) -> u32 { 1 }
     pub fn pay(&mut self, id: u32) {
         self.paid.insert(id);
         self.payments += 1;
@@ -242,3 +235,101 @@ build!(own_pay with_guarded_rule {} {
         if at.release() >= 1 { self.paid.insert(id + 1_000_000); }
     }
 } |_| Vec::new());
+
+// The following builds are mistakes, or the builds that mistakes replace.
+build!(base_in_release_2 {} { const RELEASE: u32 = 2; } |_| Vec::new());
+build!(with_refund {} { pub fn refund(&mut self, id: u32) { self.paid.remove(&id); } } |_| Vec::new());
+
+build!(skipping_extra { #[serde(skip)] extra: BTreeSet<u32> } {
+    pub fn add(&mut self, id: u32) { self.extra.insert(id); }
+} |shop| facts("extra", &shop.extra));
+
+build!(with_list { #[serde(default)] extra: Vec<u32> } {
+    pub fn add(&mut self, id: u32) { self.extra.push(id); }
+} |shop| facts("extra", &shop.extra));
+
+build!(list_made_a_set { #[serde(default)] extra: BTreeSet<u32> } {
+    const MAY_LOSE: &[&str] = &["Shop.extra"];
+    pub fn add(&mut self, id: u32) { self.extra.insert(id); }
+} |shop| facts("extra", &shop.extra));
+
+/// Defines a build that stores the argument of `keep`.
+macro_rules! build_keeping {
+    ($name:ident, $value:ty) => {
+        build!($name { kept: BTreeMap<u32, $value> } {
+            pub fn keep(&mut self, id: u32, value: $value) { self.kept.insert(id, value); }
+        } |shop| facts("kept", shop.kept.values().map(|value| serde_json::json!(value))));
+    };
+}
+build_keeping!(keeping_sets, BTreeSet<u32>);
+build_keeping!(keeping_lists, Vec<u32>);
+build_keeping!(keeping_f32, f32);
+build_keeping!(keeping_f64, f64);
+build_keeping!(keeping_old_tiers, OldTier);
+build_keeping!(keeping_new_tiers, NewTier);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename = "Tier")]
+pub(crate) enum OldTier {
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename = "Tier")]
+pub(crate) enum NewTier {
+    Gold,
+    #[serde(other)]
+    Unknown,
+}
+
+/// Defines a struct with a serialized name of its own.
+macro_rules! renamed_struct {
+    ($name:ident as $stored:literal { $($field:tt)* }) => {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        #[serde(rename = $stored)]
+        struct $name { $($field)* }
+    };
+}
+renamed_struct!(BareTerms as "Terms" {});
+renamed_struct!(TermsWithFee as "Terms" { #[serde(default)] fee: u32 });
+renamed_struct!(BareOffer as "Offer" {});
+renamed_struct!(OfferWithFee as "Offer" { #[serde(default)] fee: u32 });
+
+build!(fee_outside { terms: BareTerms, #[serde(default)] fee: u32 } {
+    pub fn add(&mut self, id: u32) { self.fee = id; }
+} |shop| facts("extra", [shop.fee]));
+
+macro_rules! build_with_fee_in {
+    ($name:ident, $terms:ident) => {
+        build!($name { terms: $terms } {
+            pub fn add(&mut self, id: u32) { self.terms.fee = id; }
+        } |shop| facts("extra", [shop.terms.fee]));
+    };
+}
+build_with_fee_in!(fee_in_terms, TermsWithFee);
+build_with_fee_in!(fee_in_offer, OfferWithFee);
+
+macro_rules! build_without_fee_in {
+    ($name:ident, $terms:ident) => {
+        build!($name { terms: $terms } {
+            const MAY_LOSE: &[&str] = &["Terms.fee"];
+            pub fn add(&mut self, id: u32) { self.paid.insert(id); }
+        } |_| Vec::new());
+    };
+}
+build_without_fee_in!(terms_losing_fee, BareTerms);
+build_without_fee_in!(offer_losing_fee, BareOffer);
+
+// A default other than zero, next to a required opaque field.
+renamed_struct!(OldJob as "Job" { spec: serde_json::Value });
+renamed_struct!(NewJob as "Job" { spec: serde_json::Value, #[serde(default = "three")] retries: u32 });
+
+fn three() -> u32 {
+    3
+}
+
+build!(old_jobs { jobs: Vec<OldJob> } {} |_| Vec::new());
+build!(new_jobs { jobs: Vec<NewJob> } {
+    pub fn add(&mut self, id: u32) { self.jobs.push(NewJob { spec: id.into(), retries: 0 }); }
+} |shop| facts("extra", shop.jobs.iter().filter(|job| job.retries == 0).map(|job| &job.spec)));

@@ -109,7 +109,12 @@ pub(super) const CHANGES: [Change; 17] = [
         new_writes: put_extra,
         ..UNCHANGED
     },
-    Change { name: "remove-field", old: build!(counting), ..UNCHANGED },
+    Change {
+        name: "remove-field",
+        old: build!(counting),
+        new: build!(base_losing_payments),
+        ..UNCHANGED
+    },
     Change {
         name: "remove-method",
         old: build!(with_tips),
@@ -170,7 +175,7 @@ pub(super) const CHANGES: [Change; 17] = [
     Change { name: "forget-default", new: build!(without_default), is_mistake: true, ..UNCHANGED },
 ];
 
-fn one(command: Value, fact: String) -> Vec<Write> {
+pub(super) fn one(command: Value, fact: String) -> Vec<Write> {
     vec![Write { command, fact: Some(fact) }]
 }
 
@@ -200,6 +205,6 @@ fn put_and_visit(id: u32) -> Vec<Write> {
     writes
 }
 
-fn put_extra(id: u32) -> Vec<Write> {
+pub(super) fn put_extra(id: u32) -> Vec<Write> {
     one(json!({"Put": {"id": id, "extra": id}}), format!("extra {id}"))
 }

@@ -1,4 +1,4 @@
-//! Tests deployments whose outcome depends on the earlier rollbacks and removals of the cluster.
+//! Tests deployments that follow earlier rollbacks, removals and stray builds.
 
 use sixbells::Mode;
 
@@ -32,8 +32,9 @@ async fn assert_rollback_keeps_the_new_field(mut members: Members) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn field_that_has_returned_is_protected_again() {
-    let builds = [build!(with_method), build!(with_query), build!(with_query_and_method)];
+async fn unused_field_may_be_reverted_and_is_protected_once_it_returns() {
+    let builds =
+        [build!(base), build!(with_method), build!(with_query), build!(with_query_and_method)];
     assert_rollback_keeps_the_new_field(after(&builds).await).await;
 }
 
@@ -44,19 +45,55 @@ async fn build_that_was_once_rolled_back_is_no_removal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn earlier_rollback_does_not_keep_a_member_from_catching_up_during_a_removal() {
-    let mut members =
-        after(&[build!(counting), build!(counting_with_query), build!(counting)]).await;
-    assert!(members.deploy(&[1], build!(base)).await);
+async fn stray_canary_does_not_permit_a_later_loss() {
+    let mut members = after(&[build!(base), build!(with_query_and_method)]).await;
+    assert!(members.deploy(&[3], build!(with_query)).await, "{:?}", members.refusals);
+    sleep_secs(10).await;
+    members.wipe(3).await;
+    assert!(members.deploy(&[3], build!(with_query_and_method)).await);
+
+    assert_rollback_keeps_the_new_field(members).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_removal_leaves_no_member_without_the_values() {
+    let mut members = after(&[build!(counting)]).await;
+    members.hosts.config.log_keep_entries = 0;
+    members.send(1, pay).await.unwrap();
+    assert!(members.deploy(&[1], build!(base_losing_payments)).await);
     members.make_leader(1).await;
     members.stop(3).await;
-    for _ in 0..3 {
-        members.send(1, pay).await.unwrap();
-        sleep_secs(3).await;
-        members.snapshot(&[1, 2]).await;
-    }
+    members.send(1, pay).await.unwrap();
+    members.snapshot(&[1]).await;
+    sleep_secs(30).await;
+    assert!(!members.deploy(&[3], build!(counting)).await);
 
-    assert!(members.deploy(&[3], build!(counting)).await, "{:?}", members.refusals);
+    members.make_leader(2).await;
+    members.wipe(1).await;
+    assert!(members.deploy(&[1, 3], build!(counting)).await, "{:?}", members.refusals);
+    for id in IDS {
+        assert!(members.facts(id).await.unwrap().contains("count 2"), "node {id}");
+    }
+}
+
+async fn assert_field_does_not_return(mut members: Members, returning: Build) {
+    members.send(1, pay).await.unwrap();
+    members.snapshot(&[1]).await;
+
+    assert!(!members.deploy(&[1], returning).await);
+    assert!(members.has_refusal("has removed it"), "{:?}", members.refusals);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_field_does_not_return_in_a_renamed_type() {
+    let builds = [build!(fee_in_terms), build!(terms_losing_fee), build!(offer_losing_fee)];
+    assert_field_does_not_return(after(&builds).await, build!(fee_in_offer)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_field_does_not_return_after_its_entry_is_deleted() {
+    let builds = [build!(counting), build!(base_losing_payments), build!(base)];
+    assert_field_does_not_return(after(&builds).await, build!(counting)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -155,7 +155,7 @@ async fn lineage_of_every_release_stops_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
         tar::unpack(&file, dir.path());
         let data = dir.path().join("data");
-        // Without the schema history, only the snapshot shows which build is the later one.
+        // Without the schema history, only the snapshot shows that the field exists.
         std::fs::remove_file(data.join("types")).unwrap();
 
         let error = real_time::single_node::<PlainMap>(&data).start().await.unwrap_err();

@@ -9,6 +9,7 @@ mod founders;
 mod histories;
 mod large_states;
 mod members;
+mod mistakes;
 mod new_members;
 mod restores;
 mod returned_parameter;
@@ -182,9 +183,12 @@ fn declared_loss_allows_a_rollback() {
 
 #[test]
 fn lagging_member_catches_up_during_an_upgrade() {
-    for change in ["add-method", "remove-field"] {
-        check(change, LaggingUpgrade, Snapshots::All, Mode::Strong);
-    }
+    check("add-method", LaggingUpgrade, Snapshots::All, Mode::Strong);
+}
+
+#[test]
+fn lagging_member_waits_for_an_upgrade_that_removes_a_field() {
+    check("remove-field", LaggingUpgrade, Snapshots::All, Mode::Strong);
 }
 
 #[test]

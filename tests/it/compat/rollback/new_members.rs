@@ -1,14 +1,13 @@
-//! Tests that a member recognizes a rollback although its own directory never ran the old build.
+//! Tests members that have joined or healed, whose directories never ran the old build.
 
 use sixbells::{Config, Mode};
 
 use super::{
-    builds,
     changes::{add, pay},
     histories::after,
     members::{Build, Members, build},
 };
-use crate::support::{IDS, MODES, addr, sleep_secs};
+use crate::support::{IDS, MODES, sleep_secs};
 
 const OLD: Build = build!(with_query);
 const NEW: Build = build!(with_query_and_method);
@@ -139,19 +138,33 @@ async fn rollback_of_a_node_that_has_yet_to_join_removes_no_field() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_that_cannot_store_the_history_is_not_added() {
-    let mut members = after(&[OLD, NEW]).await;
-    let faults = members.hosts.use_faulty_disks();
-    let _joiner = members.hosts.start::<builds::with_query_and_method::Shop>(9).await;
-    let node = members.strong(1).unwrap();
+async fn new_member_may_roll_back_an_unused_field() {
+    for mode in MODES {
+        let mut members = Members::new(mode);
+        assert!(members.deploy(&IDS, OLD).await);
+        members.send(1, pay).await.unwrap();
+        assert!(members.roll_out(&IDS, NEW).await);
+        replace(&mut members, 3, NEW).await;
 
-    faults.set_full(true);
-    let error = node.add_reader(9, addr(9)).await.unwrap_err();
-    assert!(error.is_definite(), "{error}");
-    assert!(error.to_string().contains("node 9 cannot store the schema history"), "{error}");
+        assert!(members.deploy(&[3], OLD).await, "{mode:?}: {:?}", members.refusals);
+    }
+}
 
-    faults.set_full(false);
-    node.add_reader(9, addr(9)).await.unwrap();
+#[tokio::test(start_paused = true)]
+async fn new_member_does_not_drop_a_field_that_only_the_log_implies() {
+    for mode in MODES {
+        let mut members = Members::new(mode);
+        assert!(members.deploy(&IDS, build!(counting)).await);
+        members.send(1, pay).await.unwrap();
+        sleep_secs(3).await;
+        members.wipe(3).await;
+        assert!(!members.deploy(&[3], build!(base)).await, "{mode:?}");
+
+        // The failed attempt must not count as a build that ran before the field was added.
+        assert!(members.deploy(&[3], build!(counting)).await, "{mode:?}: {:?}", members.refusals);
+        assert!(!members.deploy(&[3], build!(base)).await, "{mode:?}");
+        assert!(members.has_refusal("`Shop.payments`"), "{:?}", members.refusals);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Tests that a restored cluster still knows which of two builds is the older one.
+//! Tests that a restored cluster loses no field to a rollback or to an older founder.
 
 use sixbells::Mode;
 
@@ -103,7 +103,7 @@ async fn older_founder_does_not_drop_a_restored_field_in_eventual_mode() {
 
 #[tokio::test(start_paused = true)]
 async fn removal_of_a_field_continues_after_a_restore() {
-    let (with_field, without_field) = (build!(counting), build!(base));
+    let (with_field, without_field) = (build!(counting), build!(base_losing_payments));
     let mut members = Members::new(Mode::Strong);
     assert!(members.deploy(&IDS, with_field).await);
     members.send(1, pay).await.unwrap();

@@ -33,8 +33,8 @@ async fn assert_parameter_is_refused(members: &mut Members, via: u64) {
 async fn assert_waits_for_every_member(mode: Mode, with_parameter: Build) {
     let mut members = without_parameter(mode).await;
 
-    // The leader has had no time to learn of the canary's schema.
     assert!(members.deploy(&[3], with_parameter).await);
+    exchange_schemas().await;
     assert_parameter_is_refused(&mut members, 3).await;
 
     assert!(members.deploy(&[2], with_parameter).await);
@@ -71,10 +71,9 @@ async fn old_leader_refuses_the_parameter_of_a_client_only_while_a_member_knows_
     let client = ShopHandle::from(members.hosts.client::<Shop>());
     client.pay(100, Some(100)).await.unwrap();
 
-    // Without a snapshot, the replay check would refuse a build that reads the parameter again.
-    members.facts(3).await.unwrap();
-    members.snapshot(&[3]).await;
+    // The parameter was masked, so a build that reads it again does not find it in the log.
     assert!(members.deploy(&[3], build!(parameter_relanded)).await);
+    assert!(!members.facts(3).await.unwrap().contains("extra 100"));
     exchange_schemas().await;
     let AnyNode::Strong(leader) = &members.running[&1].node else { unreachable!() };
     assert_eq!(leader.status().leader, Some(1));
@@ -84,4 +83,19 @@ async fn old_leader_refuses_the_parameter_of_a_client_only_while_a_member_knows_
     assert!(members.deploy(&[3], build!(parameter_reverted)).await);
     exchange_schemas().await;
     client.pay(102, Some(102)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn parameter_is_refused_while_its_removal_is_rolled_out() {
+    for mode in MODES {
+        let mut members = Members::new(mode);
+        assert!(members.deploy(&IDS, build!(with_parameter)).await);
+        assert!(members.deploy(&[3], build!(parameter_reverted)).await);
+        exchange_schemas().await;
+
+        for leader in [1, 3] {
+            members.make_leader(leader).await;
+            assert_parameter_is_refused(&mut members, 2).await;
+        }
+    }
 }
