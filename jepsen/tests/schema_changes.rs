@@ -174,8 +174,8 @@ macro_rules! changes {
 // Every change is tested as a command. Only some are also tested in a snapshot or a table, because
 // each state machine type takes seconds to compile.
 changes! {
-    grown in [InState, InRow]: { pub struct T { a: u32, gone: u8, on: On, sum: u8, text: Vec<u8> } pub enum On { B(u8), C } }
-        T { a: 1, gone: 2, on: On::B(3), sum: 4, text: vec![5] }
+    grown in [InState, InRow]: { pub struct T { a: u32, on: On, sum: u8, text: Vec<u8> } pub enum On { B(u8), C } }
+        T { a: 1, on: On::B(3), sum: 4, text: vec![5] }
         => { pub struct T { on: On, a: Option<u64>, #[serde(alias = "sum")] total: f64, text: bytes::Bytes } pub enum On { A, C, B(u8) } }
         Ok("T { on: B(3), a: Some(1), total: 4.0, text: b\"\\x05\" }");
     longer in [InState]: { pub struct T { pair: Pair, way: Way } pub struct Pair(u8, u8); pub struct Way { x: u8 } } T { pair: Pair(1, 2), way: Way { x: 3 } }
@@ -183,7 +183,8 @@ changes! {
              pub struct Way { #[serde(flatten)] at: At } pub struct At { x: u8 } }
         Ok("T { pair: Pair(1, 2, 0), b: 0, way: Way { at: At { x: 3 } } }");
     renamed in [InState, InRow]: { pub struct T { my_sum: u8 } } T { my_sum: 1 }
-        => { #[serde(rename_all = "camelCase")] pub struct T { #[serde(default)] my_sum: u8 } } Err("`my_sum` of `T` is on disk");
+        => { #[serde(rename_all = "camelCase")] pub struct T { #[serde(default)] my_sum: u8 } } Err("`T.my_sum`");
+    removed in [InState, InRow]: { pub struct T { a: u8, gone: u8 } } T { a: 1, gone: 2 } => { pub struct T { a: u8 } } Err("`T.gone`");
     required in [InRow]: { pub struct T { a: u8 } } T { a: 1 } => { pub struct T { a: u8, more: u8 } } Err("more");
     none in []: { pub struct T { age: Option<u8> } } T { age: None } => { pub struct T { age: u8 } } Err(".age`");
     narrower in [InState]: { pub struct T { sum: u64 } } T { sum: 1 << 40 } => { pub struct T { sum: u32 } } Err(".sum`");
@@ -206,7 +207,6 @@ async fn widening_a_table_key_is_rejected() {
     assert_upgrade::<InRow<u8>, Shelf<Table<u64, u8>>>(json(&7_u8), true, refused).await;
 }
 
-/// Only the schema check can detect this. To a node, a skipped field looks like a removed one.
 #[test]
 fn schema_check_detects_skipped_command_field() {
     #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -22,7 +22,8 @@
 //! If the file does not exist, [`check`] creates it and fails once. Commit the file with the
 //! version that it describes. From then on, the test fails with an explanation if the current types
 //! would break an upgrade from that version. It also prints the changes that only work once all
-//! members are upgraded.
+//! members are upgraded. A field that is removed, or gains `#[serde(skip)]`, fails the test until
+//! `StateMachine::MAY_LOSE` names it.
 //!
 //! The check compares schemas as a node does at startup, but tries harder to find required fields.
 //!
@@ -148,17 +149,6 @@ fn decode_failure(difference: &Difference) -> Option<String> {
     Some(format!("{}: {reason}", difference.subject()))
 }
 
-/// Whether a command field still exists but is skipped by serde. Such a field is absent from the
-/// schema, but appears in the `Debug` output of sample commands.
-fn is_skipped<S: StateMachine>(path: &str) -> bool {
-    let Some((owner, field)) = path.split_once('.') else { return false };
-    let parts =
-        [format!("{} {{", owner.rsplit("::").next().unwrap_or(owner)), format!(" {field}: ")];
-    let mut samples =
-        schema::samples::<S::Command>().into_iter().map(|command| format!("{command:?}"));
-    samples.any(|command| parts.iter().all(|part| command.contains(part)))
-}
-
 /// Returns the incompatibilities that would break the upgrade, and the notes about it.
 fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
     let current = SchemaFile::for_machine::<S>();
@@ -225,18 +215,6 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
                     "{} is new, and may lack a default. The check cannot tell, because it cannot \
                      invent a value for an earlier field. Give the new field `#[serde(default)]` and \
                      declare it first, or make it an `Option`",
-                    difference.subject()
-                ));
-            }
-
-            if what == "command"
-                && matches!(difference.harm, Incompatibility::Gone(_))
-                && !may_lose(&difference.place)
-                && is_skipped::<S>(&difference.place)
-            {
-                errors.push(format!(
-                    "{} is skipped by serde, so `apply` receives the default instead of the value \
-                     that was sent",
                     difference.subject()
                 ));
             }

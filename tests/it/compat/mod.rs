@@ -7,4 +7,5 @@ mod released;
 mod rollback;
 mod schema_evolution;
 mod state_fields;
+mod undeclared_removals;
 mod upgrades;

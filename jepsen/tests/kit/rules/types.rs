@@ -61,6 +61,17 @@ fn removed_method_leaves_its_schema_in_force() {
     assert_fails(folder.check::<required::Till>(&[]), &["`Till.note`", &first]);
 }
 
+till!(unnoted, MessagePack + "Till.note", {}, Pay { price: u8 } => price);
+
+#[test]
+fn removed_field_fails_until_it_is_declared() {
+    let folder = Folder::empty();
+    assert_fails(folder.check::<noted::Till>(&[]), &["in 0.txt. Commit"]);
+
+    assert_fails(folder.check::<original::Till>(&[]), &[r#"list "Till.note" in"#]);
+    folder.accept_schema::<unnoted::Till>();
+}
+
 #[test]
 fn unreadable_state_is_not_blamed_on_a_rule() {
     let folder = Folder::empty();
