@@ -71,3 +71,24 @@ fn check_rows(rows: &StoredRows, may_lose: &BTreeSet<String>) -> Result<(), Stri
         ),
     })
 }
+
+/// Returns the names of the fields whose values `loaded` has dropped from `sample`, or would drop
+/// from a sample of its tables' rows.
+pub(super) fn dropped_fields(loaded: &dyn DynStateMachine, sample: &[u8]) -> BTreeSet<String> {
+    let reencode_state = |state: &[u8]| reencode(loaded, state).map(|(bytes, _)| bytes);
+    let mut dropped = stored_values::dropped_fields(sample, &reencode_state);
+
+    let (_, tables) =
+        table::listing_stored_rows(|| loaded.save(Encoding::MessagePack, &mut std::io::sink()));
+    for rows in tables {
+        let reencode_row = |row: &[u8]| catch_panic(|| rows.reencode(row)).flatten();
+        let scan = || {
+            let names =
+                rows.sample().flat_map(|row| stored_values::dropped_fields(&row, &reencode_row));
+            Vec::from_iter(names)
+        };
+        // Reading a corrupt row panics. The table's store records that, and reports it itself.
+        dropped.extend(catch_panic(scan).unwrap_or_default());
+    }
+    dropped
+}

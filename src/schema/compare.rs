@@ -522,9 +522,9 @@ impl Schema {
     }
 
     /// Returns the elements, fields or variants in declaration order, with one name each.
-    fn parts_in_order<'a>(
+    pub(super) fn parts_in_order<'a>(
         &'a self,
-        (ty, type_name): NamedType<'a>,
+        (ty, type_name): (&'a Type, &str),
     ) -> Option<Vec<(&'a str, &'a Type)>> {
         let named: Vec<(&String, &Type)> = match ty {
             Type::Tuple(parts) => return Some(parts.iter().map(|part| ("", part)).collect()),

@@ -5,16 +5,15 @@
 //! have an alias or be omitted as a default, so its value is replaced with a probe. The field is
 //! ignored only if that makes no difference to the result.
 //!
-//! The [rules](super::rules) are those of traced types: an ignored field is rejected if its struct
-//! has also gained a field. Encoded values have no type names, so an entry of `MAY_LOSE` matches by
-//! its field name alone. All values here are raw MessagePack.
+//! Encoded values have no type names, so an entry of `MAY_LOSE` matches by its field name alone.
+//! All values here are raw MessagePack.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
 };
 
-use super::value::{MASK_BYTE, sanitize_name};
+use super::value::{MASK_BYTE, is_zero, sanitize_name};
 use crate::{
     encoding::payload::{Token, next_token},
     telemetry::warn_once::warn_once,
@@ -75,7 +74,28 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn is_listed(paths: &BTreeSet<String>, field: &[u8]) -> bool {
+/// Returns the names of the fields that `reencode` ignores, and that are neither zero nor empty in
+/// `stored`. A value that cannot be decoded has none.
+pub(crate) fn dropped_fields(stored: &[u8], reencode: Reencode<'_>) -> BTreeSet<String> {
+    let Ok(current) = reencode(stored) else { return BTreeSet::new() };
+    let mut suspects = Suspects::default();
+    suspects.compare(stored, &current);
+
+    let mut dropped = BTreeSet::new();
+    for (Suspect { name, .. }, value) in suspects.0 {
+        if is_set(value) && is_ignored(stored, value, &current, reencode) {
+            dropped.insert(sanitize_name(name));
+        }
+    }
+    dropped
+}
+
+fn is_set(value: &[u8]) -> bool {
+    next_token(value).is_some_and(|(token, _)| !is_zero(token))
+}
+
+/// Whether one of `paths` ends with the name `field`.
+pub(crate) fn is_listed(paths: &BTreeSet<String>, field: &[u8]) -> bool {
     paths.iter().any(|path| path.rsplit('.').next().map(str::as_bytes) == Some(field))
 }
 
@@ -103,7 +123,7 @@ struct Suspect<'a> {
     added: Vec<&'a [u8]>,
 }
 
-/// Each suspect, with its first stored value.
+/// Each suspect, with its first stored value that is set, or else with any.
 #[derive(Default)]
 struct Suspects<'a>(BTreeMap<Suspect<'a>, &'a [u8]>);
 
@@ -140,7 +160,10 @@ impl<'a> Suspects<'a> {
                 return;
             }
             let names = added.keys().copied().filter_map(field_name).take(SUSPECTS_MAX).collect();
-            self.0.entry(Suspect { name, added: names }).or_insert(value);
+            let known = self.0.entry(Suspect { name, added: names }).or_insert(value);
+            if !is_set(known) {
+                *known = value;
+            }
 
             // If the field has an alias, its content is under one of the new names.
             for current in added.values().take(SUSPECTS_MAX) {
@@ -159,7 +182,7 @@ fn field_name(key: &[u8]) -> Option<&[u8]> {
 }
 
 /// Splits the content of a list into its values.
-fn values(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn values(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     iter::from_fn(move || {
         let start = bytes;
         let mut remaining = 1_usize;
@@ -173,7 +196,7 @@ fn values(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Splits the content of a map into its keys and values.
-fn entries(bytes: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+pub(super) fn entries(bytes: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut values = values(bytes);
     iter::from_fn(move || values.next().zip(values.next()))
 }
