@@ -18,6 +18,7 @@ mod field_defaults;
 pub(crate) mod limiter;
 pub(crate) mod pending;
 pub(crate) mod schema_registry;
+mod value_checks;
 
 use std::sync::Arc;
 
@@ -229,6 +230,7 @@ impl Admission {
             if take_unknown_field_flag() {
                 masked = schemas.validate_command(command)?;
             }
+            schemas.validate_opaque_values(command)?;
             if schemas.schemas_differ() {
                 masked =
                     Some(schemas.mask_unrecorded_defaults(masked.as_deref().unwrap_or(command)));

@@ -136,6 +136,26 @@ impl<R: Runtime> Proposer<R> {
         ))
     }
 
+    /// Returns an error if the command has fields inside an opaque type, which a member with an
+    /// older application version might ignore.
+    fn hidden_field_error(&self, protocol: &ProtocolState, proposal: &Proposal) -> Option<Error> {
+        let schema = self.ctx.schemas.local_schema();
+        let release = schema.app_version;
+        let is_at_risk = release > 0
+            && protocol.may_have_member_before(release)
+            && self.ctx.schemas.oldest_app_version().is_some_and(|oldest| oldest < release)
+            && schema.command.has_hidden_fields(proposal.command());
+        is_at_risk.then(|| {
+            Error::refused(
+                ErrorCode::OlderRelease,
+                format!(
+                    "this command has fields inside an opaque type, which a member that does not \
+                     run release {release} might ignore. Finish the rolling upgrade first"
+                ),
+            )
+        })
+    }
+
     /// Applies the proposals that need not wait, and logs them in one append. Returns each
     /// proposal's result and a receiver for the fsync.
     ///
@@ -159,6 +179,7 @@ impl<R: Runtime> Proposer<R> {
                 let rejection = protocol
                     .rejection_for(&proposal)
                     .or_else(|| self.ignored_field_error(protocol, &proposal))
+                    .or_else(|| self.hidden_field_error(protocol, &proposal))
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
                 if result.is_none() {

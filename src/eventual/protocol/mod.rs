@@ -526,6 +526,12 @@ impl ProtocolState {
         })
     }
 
+    /// Returns whether a member runs an application version before `app_version`, or might.
+    pub(crate) fn may_have_member_before(&self, app_version: u32) -> bool {
+        !self.has_agreed_app_version(app_version)
+            && self.peers.min_app_version(app_version) < Some(app_version)
+    }
+
     /// Returns whether the agreed application version is at least `app_version`.
     pub(crate) fn has_agreed_app_version(&self, app_version: u32) -> bool {
         let agreed =

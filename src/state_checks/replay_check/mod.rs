@@ -14,6 +14,8 @@
 //!   is then not deterministic, which only raises a warning.
 //! - Responses are not compared, and neither are fields whose types have changed, apart from
 //!   the length of a collection. The check warns about such fields.
+//! - A new field has no recorded hash. The replay must leave it at its default, which is what a
+//!   member gets from a later snapshot.
 //! - The check precedes every write that could keep the previous build from starting again.
 //! - If the check cannot be made, the node starts. The exception is a [`RebuildCheck`].
 
@@ -31,14 +33,19 @@ use self::{recorder::Progress, running_build::RunningBuild};
 use crate::{
     command::applier::Applier,
     config::Config,
-    encoding::payload::field_hashes::in_field,
+    encoding::payload::{Encoding, field_hashes::in_field},
     error::StartError,
     machine::{
         erased::{MachineVtable, catch_panic},
-        table::{accepting_unsupported_keys, take_dirty_bytes},
+        table::{accepting_unsupported_keys, take_dirty_bytes, with_sampled_rows},
     },
     runtime::{self, Instant, Runtime, low_priority, test_hooks::dry_run::as_dry_run},
-    storage::{Disk, markers::divergence_marker::DivergenceMarker, state_record::StateRecord},
+    schema::previous_build::PreviousBuild,
+    storage::{
+        Disk,
+        markers::{self, divergence_marker::DivergenceMarker},
+        state_record::StateRecord,
+    },
     types::ids::LogId,
 };
 
@@ -69,7 +76,9 @@ pub(crate) type Replay<T> = fn(&T, LogId) -> Option<Applier>;
 
 /// Checks a node's replay against the record of its previous run, and keeps that record current.
 pub(crate) struct ReplayCheck {
+    machine: MachineVtable,
     build: RunningBuild,
+    previous_build: Option<PreviousBuild>,
     build_id: Option<u64>,
     accepted_build: Option<String>,
     is_enabled: bool,
@@ -84,13 +93,15 @@ pub(crate) struct ReplayCheck {
 }
 
 impl ReplayCheck {
-    /// Reads the record of a node whose log ends at `log_end`. This blocks.
+    /// Reads the record of a node whose log ends at `log_end`. Fails if this build changes a
+    /// default of `previous_build`. This blocks.
     pub(crate) fn open(
         machine: MachineVtable,
         options: ReplayOptions,
         config: &Config,
         disk: &Arc<dyn Disk>,
         log_end: Option<LogId>,
+        previous_build: Option<PreviousBuild>,
     ) -> Result<Arc<Self>, StartError> {
         let is_enabled = config.state_hash_entries > 0;
         let mut previous = StateRecord::read(&**disk);
@@ -108,7 +119,9 @@ impl ReplayCheck {
         }
 
         let build = RunningBuild::new(machine, options.simulated_executable);
-        Ok(Arc::new(Self {
+        let check = Self {
+            machine,
+            previous_build,
             build_id: previous.as_ref().and_then(|_| build.id()),
             build,
             accepted_build: options.accepted_build,
@@ -117,7 +130,35 @@ impl ReplayCheck {
             previous,
             warning: OnceLock::new(),
             progress: tokio::sync::Mutex::default(),
-        }))
+        };
+        match check.changed_default() {
+            Some(reason) => Err(markers::incompatible_schema_error(&**disk, reason)),
+            None => Ok(Arc::new(check)),
+        }
+    }
+
+    /// Describes a default that this build changes. A default may vary between runs, so a build that
+    /// may be the previous one is not checked.
+    fn changed_default(&self) -> Option<String> {
+        let previous = self.previous_build.as_ref()?;
+        let current = (self.machine.app_schema)();
+        let is_other_build = previous.schema != *current || self.record_of_other_build().is_some();
+        if !is_other_build || self.machine.encoding == Encoding::Bincode {
+            return None;
+        }
+        previous.changed_default(current, (self.machine.field_defaults)())
+    }
+
+    /// Returns a field that this build adds, and that the replay has not left at its default.
+    fn filled_field(&self, replayed: &Applier) -> Option<String> {
+        let save = || {
+            let mut saved = Vec::new();
+            with_sampled_rows(|| replayed.machine().save(Encoding::MessagePack, &mut saved))
+                .ok()?;
+            Some(saved)
+        };
+        let [_, defaults] = (self.machine.field_defaults)();
+        self.previous_build.as_ref()?.filled_field((self.machine.app_schema)(), defaults, save)
     }
 
     /// Returns the record and this build's ID, if the record is known to be another build's.
@@ -147,8 +188,11 @@ impl ReplayCheck {
         tracing::info!(index, "checking that this build replays the log as the previous one did");
         let started = R::Instant::now();
         let (data, first) = self.replay_on_copy::<R, T>(data, replay, recorded.position).await?;
-        let Some(first) = first else { return Ok(data) };
+        let Some((first, filled_field)) = first else { return Ok(data) };
         let Some(field) = recorded.differing_field(&first) else {
+            if let Some(field) = filled_field.filter(|_| !self.is_accepted()) {
+                return Err(refusal(recorded, &field, format_build_id(build_id)));
+            }
             let elapsed = R::Instant::now() - started;
             match self.build.uncompared_fields(recorded) {
                 None => tracing::info!(
@@ -169,7 +213,7 @@ impl ReplayCheck {
 
         R::sleep(REPLAY_PAUSE).await;
         let (data, second) = self.replay_on_copy::<R, T>(data, replay, recorded.position).await?;
-        let Some(second) = second else { return Ok(data) };
+        let Some((second, _)) = second else { return Ok(data) };
         if let Some(field) = first.differing_field(&second) {
             self.warn_of_nondeterminism(field);
             return Ok(data);
@@ -186,17 +230,21 @@ impl ReplayCheck {
         Ok(data)
     }
 
-    /// Replays the log on a copy, and hashes the result. A replay that panics has no result, so the
-    /// ordinary start gets to report the panic.
+    /// Replays the log on a copy, and returns its hashes and any [new field](Self::filled_field)
+    /// that it fills. A replay that panics has no result, so the ordinary start reports the panic.
     async fn replay_on_copy<R: Runtime, T: Send + 'static>(
         self: &Arc<Self>,
         data: T,
         replay: Replay<T>,
         position: LogId,
-    ) -> Result<(T, Option<StateRecord>), StartError> {
+    ) -> Result<(T, Option<(StateRecord, Option<String>)>), StartError> {
         let check = self.clone();
         let finished = R::blocking(move || {
-            let run = || check.build.record_of(position, &replay(&data, position)?).ok();
+            let run = || {
+                let replayed = replay(&data, position)?;
+                let record = check.build.record_of(position, &replayed).ok()?;
+                Some((record, check.filled_field(&replayed)))
+            };
             let record =
                 as_dry_run(|| accepting_unsupported_keys(|| catch_panic(run))).ok().flatten();
             // Writes to the copy's tables must not count towards the next checkpoint.
