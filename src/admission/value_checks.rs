@@ -98,12 +98,13 @@ impl ValueChecks {
         ))
     }
 
-    /// Stores the inherited removals in `history`. Returns whether that has changed it.
-    pub(super) fn finish_start(&self, history: &mut SchemaHistory) -> bool {
-        let names = Some(self.opaque.finish_start());
-        let is_changed = history.opaque_removals != names;
-        history.opaque_removals = names;
-        is_changed
+    /// Stores the inherited removals in `history`.
+    pub(super) fn finish_start(&self, history: &mut SchemaHistory) {
+        let names = self.opaque.finish_start();
+        let state = &(self.machine.app_schema)().state;
+        if self.has_opaque_commands || state.hides_fields() {
+            history.opaque_removals = Some(names);
+        }
     }
 }
 
