@@ -12,38 +12,43 @@ impl Schema {
         self.contains(is_opaque)
     }
 
-    /// Whether a command that this schema decodes has a struct or a map inside an opaque type. Only
-    /// its reader can tell whether it knows all those fields.
+    /// Whether `command` has a struct or a map inside an opaque type. Only its reader can tell
+    /// whether it knows all those fields.
     pub(crate) fn has_hidden_fields(&self, command: &[u8]) -> bool {
-        self.hides_fields()
-            && strip_msgpack_prefix(command).is_some_and(|value| self.hides_in(&self.root, value))
-    }
-
-    fn hides_in(&self, ty: &Type, value: &[u8]) -> bool {
-        let Some((token, content)) = next_token(value) else { return false };
-        let ty = self.resolve(ty, "").0;
-        match (ty, token) {
-            _ if token.item_count() == 0 => false,
-            (_, Token::Map(_)) if is_opaque(ty) => true,
-            (_, Token::List(_)) if is_opaque(ty) => values(content).any(|it| self.hides_in(ty, it)),
-            (Type::Maybe(inner), _) => self.hides_in(inner, value),
-            (Type::List(item) | Type::Set(item), _) => {
-                values(content).any(|it| self.hides_in(item, it))
+        let Some(value) = strip_msgpack_prefix(command).filter(|_| self.hides_fields()) else {
+            return false;
+        };
+        let mut pending = vec![(&self.root, value)];
+        while let Some((ty, value)) = pending.pop() {
+            let Some((token, content)) = next_token(value) else { continue };
+            match self.resolve(ty, "").0 {
+                _ if token.item_count() == 0 => {}
+                ty if is_opaque(ty) && has_map(value) => return true,
+                Type::Maybe(inner) => pending.push((&**inner, value)),
+                Type::List(item) | Type::Set(item) => {
+                    pending.extend(values(content).map(|it| (&**item, it)));
+                }
+                Type::Tuple(parts) => pending.extend(parts.iter().zip(values(content))),
+                Type::Map(_, item) | Type::Table(_, item, _) => {
+                    pending.extend(entries(content).map(|(_, it)| (&**item, it)));
+                }
+                Type::Fields(fields) => pending.extend(
+                    entries(content)
+                        .filter_map(|(name, it)| Some((&fields.get(text(name))?.value_type, it))),
+                ),
+                Type::Variants(variants) => pending.extend(
+                    entries(content).filter_map(|(name, it)| Some((variants.get(text(name))?, it))),
+                ),
+                _ => {}
             }
-            (Type::Tuple(parts), _) => {
-                parts.iter().zip(values(content)).any(|(part, it)| self.hides_in(part, it))
-            }
-            (Type::Map(_, item) | Type::Table(_, item, _), _) => {
-                entries(content).any(|(_, it)| self.hides_in(item, it))
-            }
-            (Type::Fields(fields), _) => entries(content).any(|(name, it)| {
-                fields.get(text(name)).is_some_and(|field| self.hides_in(&field.value_type, it))
-            }),
-            (Type::Variants(variants), _) => entries(content)
-                .any(|(name, it)| variants.get(text(name)).is_some_and(|ty| self.hides_in(ty, it))),
-            _ => false,
         }
+        false
     }
+}
+
+fn has_map(value: &[u8]) -> bool {
+    std::iter::successors(next_token(value), |(_, rest)| next_token(rest))
+        .any(|(token, _)| matches!(token, Token::Map(1..)))
 }
 
 fn is_opaque(ty: &Type) -> bool {

@@ -115,10 +115,12 @@ impl FieldFilter for NewFields<'_> {
     }
 
     fn on_value(&mut self, path: &str, value: &[u8]) -> io::Result<()> {
-        let mut defaults = self.defaults.get(path).into_iter().flatten();
-        if self.filled.is_none()
-            && defaults.all(|default| default.is_none_or(|it| differs(self.schema, it, value)))
-        {
+        // `Some(0)` is not `None`.
+        let is_nil = |value: &[u8]| matches!(next_token(value), Some((Token::Nil, _)));
+        let is_default = self.defaults.get(path).into_iter().flatten().flatten().any(|default| {
+            is_nil(default) == is_nil(value) && !differs(self.schema, default, value)
+        });
+        if !is_default && self.filled.is_none() {
             self.filled = Some(path.to_owned());
         }
         Ok(())

@@ -96,7 +96,9 @@ fn is_set(value: &[u8]) -> bool {
 
 /// Whether one of `paths` ends with the name `field`.
 pub(crate) fn is_listed(paths: &BTreeSet<String>, field: &[u8]) -> bool {
-    paths.iter().any(|path| path.rsplit('.').next().map(str::as_bytes) == Some(field))
+    // The name itself may contain a dot.
+    let mut owners = paths.iter().filter_map(|path| path.as_bytes().strip_suffix(field));
+    owners.any(|owner| owner.is_empty() || owner.ends_with(b"."))
 }
 
 /// Whether `stored` still yields `current` if its subslice `value` is replaced with [`PROBE`].

@@ -133,11 +133,15 @@ impl<R: Runtime> VersionGate<R> {
             return self.schema_checker.reencode_on_peer(*node, command, deadline).await;
         }
 
-        // No reachable member runs the cluster's version, so rely on the recorded schemas.
+        // No reachable member runs the cluster's version, so rely on the recorded schemas. They do
+        // not list the fields inside an opaque type.
+        let has_hidden_fields = (self.ctx.machine.app_schema)().command.has_hidden_fields(&command);
         let decodes_with = |fingerprint: Option<u64>| {
-            fingerprint.is_some_and(|fingerprint| {
-                self.ctx.schemas.predict_decoding(fingerprint, &command) == Readability::Readable
-            })
+            !has_hidden_fields
+                && fingerprint.is_some_and(|fingerprint| {
+                    self.ctx.schemas.predict_decoding(fingerprint, &command)
+                        == Readability::Readable
+                })
         };
         // An unreachable member may still run that version, so its schema must decode the command.
         let mut unreachable = app_versions.iter().filter(|(_, app_version)| app_version.is_none());
