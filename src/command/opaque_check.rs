@@ -119,3 +119,22 @@ pub(crate) fn refusal(subject: &str, name: &str) -> String {
          `StateMachine::MAY_LOSE`"
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_start_inherits_removals() {
+        let names = |name: &str| BTreeSet::from([name.to_owned()]);
+        let check = OpaqueCheck::new(None);
+        assert_eq!(check.undeclared(names("tip"), &BTreeSet::new()), None);
+        let inherited = check.finish_start();
+
+        for check in [check, OpaqueCheck::new(Some(inherited))] {
+            assert_eq!(check.undeclared(names("tip"), &BTreeSet::new()), None);
+            assert_eq!(check.undeclared(names("fee"), &BTreeSet::new()), Some("fee".to_owned()));
+            assert_eq!(check.undeclared(names("fee"), &names("Card.fee")), None);
+        }
+    }
+}
