@@ -42,6 +42,11 @@ impl OpaqueCheck {
         self.inherited.lock().clone()
     }
 
+    /// Adds the inherited names of the member that this node joins.
+    pub(crate) fn inherit(&self, names: impl IntoIterator<Item = String>) {
+        self.inherited.lock().extend(names);
+    }
+
     /// Returns the first of the `dropped` names that is neither in `may_lose` nor inherited.
     fn undeclared(&self, dropped: BTreeSet<String>, may_lose: &BTreeSet<String>) -> Option<String> {
         let mut undeclared = dropped.into_iter().filter(|it| !is_listed(may_lose, it.as_bytes()));

@@ -28,6 +28,8 @@ pub(crate) struct PreviousBuild {
     pub(crate) schema: AppSchema,
     /// The defaults in the command type and in the state type.
     defaults: [FieldDefaults; 2],
+    /// Whether it used `7095c113`, which records even a default that varies between runs.
+    may_vary: bool,
 }
 
 impl PreviousBuild {
@@ -36,7 +38,7 @@ impl PreviousBuild {
         let schema = stored.last_started.clone()?;
         let defaults = [schema.command_fingerprint(), schema.state_fingerprint()]
             .map(|fingerprint| stored.defaults.get(&fingerprint).cloned().unwrap_or_default());
-        Some(Self { schema, defaults })
+        Some(Self { schema, defaults, may_vary: stored.fields.is_none() })
     }
 
     /// Returns the paths of the command fields that this build had, and that `current` lacks.
@@ -51,6 +53,9 @@ impl PreviousBuild {
         current: &AppSchema,
         defaults: &[FieldDefaults; 2],
     ) -> Option<String> {
+        if self.may_vary && self.schema == *current {
+            return None;
+        }
         let sides = [&current.command, &current.state].into_iter().zip(defaults);
         let path = sides.zip(&self.defaults).find_map(|((schema, new), old)| {
             old.recorded().find_map(|(owner, name, old)| {
@@ -129,7 +134,7 @@ impl FieldFilter for NewFields<'_> {
 
 /// Whether two raw MessagePack values differ by more than a compatible change of their type, such
 /// as a wider number, an alias in `schema`, or a struct with another field.
-fn differs(schema: &Schema, old: &[u8], new: &[u8]) -> bool {
+pub(super) fn differs(schema: &Schema, old: &[u8], new: &[u8]) -> bool {
     let (Some((old_token, old_content)), Some((new_token, new_content))) =
         (next_token(old), next_token(new))
     else {
