@@ -50,7 +50,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Encoding, StateMachine,
-    schema::{self, Difference, Incompatibility, Schema, Type},
+    schema::{Difference, Incompatibility, Schema, Type},
 };
 
 use crate::golden;
