@@ -42,6 +42,8 @@ macro_rules! build {
 
             impl StateMachine for Shop {
                 const RELEASE: u32 = $release;
+                // The schema check would otherwise refuse `without_discount` before the replay.
+                const MAY_LOSE: &[&str] = &["Buy.discount"];
                 type Command = Buy;
                 type Response = Result<(), String>;
                 type Query = ();

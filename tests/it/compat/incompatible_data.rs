@@ -9,7 +9,7 @@ use crate::support::{Hosts, Ledger, Wait, eventually, real_time, with_retries};
 
 /// Defines one version of the shop from its version number, color type and extra state fields.
 macro_rules! release {
-    ($name:ident $release:literal $color:ty { $($fields:tt)* }) => {
+    ($name:ident $release:literal $color:ty { $($fields:tt)* } $(- $removed:literal)?) => {
         mod $name {
             use super::*;
 
@@ -24,6 +24,7 @@ macro_rules! release {
 
             impl StateMachine for Shop {
                 const RELEASE: u32 = $release;
+                const MAY_LOSE: &[&str] = &[$($removed)?];
                 type Command = Command;
                 type Response = u64;
                 type Query = ();
@@ -54,7 +55,7 @@ enum Color {
 
 release!(first 0 String { notes: Vec<String>, });
 release!(grown 0 String { notes: Vec<String>, #[serde(default)] total: u64, });
-release!(shrunk 0 String {});
+release!(shrunk 0 String {} - "Shop.notes");
 release!(other 0 String { notes: u64, });
 release!(narrow 1 Color { notes: Vec<String>, });
 

@@ -322,7 +322,7 @@ async fn defaults_of_every_release_allow_a_rollback() {
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("defaults");
-        real_time::single_node::<Till<PlainRow>>(&data).start().await.unwrap().shutdown().await;
+        real_time::found_single_node::<Till<PlainRow>>(&data).await;
         let node = real_time::single_node::<Till<Ticket>>(&data).start().await.unwrap();
         with_retries(async || node.handle().write_once_checked("snapshot", UNSET).await).await;
         node.snapshot().await.unwrap();
@@ -340,8 +340,16 @@ async fn defaults_of_every_release_allow_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
         tar::unpack(&file, dir.path());
 
-        let builder = real_time::single_node::<Till<PlainRow>>(dir.path().join("defaults"));
-        let node = builder.start().await.unwrap();
+        let data = dir.path().join("defaults");
+        let rolled_back = real_time::single_node::<Till<PlainRow>>(&data).start().await;
+        let node = if file.parent().unwrap().ends_with("a4d6756") {
+            // That release hashed schemas differently, so nothing shows that this build has run.
+            let error = rolled_back.unwrap_err().to_string();
+            assert!(error.contains("in `StateMachine::MAY_LOSE`"), "{error}");
+            real_time::single_node::<Till<Ticket>>(&data).start().await.unwrap().spoken_to_as()
+        } else {
+            rolled_back.unwrap()
+        };
         assert_eq!(with_retries(async || node.handle().read(()).await).await.len(), 2);
         node.shutdown().await;
     }
@@ -376,7 +384,7 @@ async fn rollback_that_drops_tables_is_refused_only_if_they_have_rows() {
 
     for tip in [0, 7] {
         let dir = tempfile::tempdir().unwrap();
-        real_time::single_node::<Plain>(&dir).start().await.unwrap().shutdown().await;
+        real_time::found_single_node::<Plain>(&dir).await;
         let node = real_time::single_node::<Shop>(&dir).start().await.unwrap();
         with_retries(async || node.handle().write((1, tip)).await).await;
         node.snapshot().await.unwrap();

@@ -223,7 +223,9 @@ fn new_state_field_without_a_new_release_is_logged_once() {
 
     runtime.block_on(async {
         let mut hosts = hosts(1);
-        hosts.start::<old::Shop>(1).await.shutdown().await;
+        let old = hosts.start::<old::Shop>(1).await;
+        with_retries(async || old.read_with(|_| ()).await).await;
+        old.shutdown().await;
         for _ in 0..2 {
             hosts.start::<Shop>(1).await.shutdown().await;
         }

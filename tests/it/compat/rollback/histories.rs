@@ -57,22 +57,25 @@ async fn stray_canary_does_not_permit_a_later_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_removal_leaves_no_member_without_the_values() {
-    let mut members = after(&[build!(counting)]).await;
+    let mut members = Members::new(Mode::Strong);
     members.hosts.config.log_keep_entries = 0;
+    assert!(members.deploy(&IDS, build!(counting)).await);
     members.send(1, pay).await.unwrap();
     assert!(members.deploy(&[1], build!(base_losing_payments)).await);
     members.make_leader(1).await;
     members.stop(3).await;
-    members.send(1, pay).await.unwrap();
-    members.snapshot(&[1]).await;
-    sleep_secs(30).await;
+    for _ in 0..3 {
+        members.send(1, pay).await.unwrap();
+        sleep_secs(10).await;
+        members.snapshot(&[1]).await;
+    }
     assert!(!members.deploy(&[3], build!(counting)).await);
 
     members.make_leader(2).await;
     members.wipe(1).await;
     assert!(members.deploy(&[1, 3], build!(counting)).await, "{:?}", members.refusals);
     for id in IDS {
-        assert!(members.facts(id).await.unwrap().contains("count 2"), "node {id}");
+        assert!(members.facts(id).await.unwrap().contains("count 4"), "node {id}");
     }
 }
 

@@ -82,7 +82,7 @@ impl<S: StateMachine<Command = Fill, Response = (), Query = (), Answer = usize>>
 
 /// Upgrades a node in `dir` and fills it. Leaves a snapshot in `data`, and the file `backup`.
 async fn upgrade_and_fill<Old: Shop, New: Shop>(dir: &Path, fill: Fill) {
-    real_time::single_node::<Old>(dir.join("data")).start().await.unwrap().shutdown().await;
+    real_time::found_single_node::<Old>(dir.join("data")).await;
     let node = real_time::single_node::<New>(dir.join("data")).start().await.unwrap();
     with_retries(async || node.handle().write_once_checked("fill", fill).await).await;
     node.snapshot().await.unwrap();
