@@ -238,7 +238,7 @@ build!(own_pay with_guarded_rule {} {
 
 // The following builds are mistakes, or the builds that mistakes replace.
 build!(base_in_release_2 {} { const RELEASE: u32 = 2; } |_| Vec::new());
-build!(with_refund {} { pub fn refund(&mut self, id: u32) { self.paid.remove(&id); } } |_| Vec::new());
+build!(with_refund {} { pub fn refund(&mut self, payment: u32) { self.paid.remove(&payment); } } |_| Vec::new());
 
 build!(skipping_extra { #[serde(skip)] extra: BTreeSet<u32> } {
     pub fn add(&mut self, id: u32) { self.extra.insert(id); }

@@ -2,7 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::members::{Build, build};
+use super::{
+    Cell,
+    members::{Build, build},
+    outcomes,
+};
 
 /// A command, and the fact that its acknowledgement promises.
 pub(super) struct Write {
@@ -26,6 +30,8 @@ pub(super) struct Change {
     pub(super) new_in_eventual_mode: Option<Build>,
     /// The old build, with the `MAY_LOSE` that a refusal advises.
     pub(super) declaring_loss: Option<Build>,
+    /// Whether the old build serves in a cell. Otherwise, it must be refused.
+    pub(super) old_build_serves: fn(Cell) -> bool,
     /// Sent once, before the upgrade, with a method that the new build removes.
     pub(super) removed_writes: Option<Writes>,
     /// Sent through both builds.
@@ -50,6 +56,7 @@ const UNCHANGED: Change = Change {
     new: build!(base),
     new_in_eventual_mode: None,
     declaring_loss: None,
+    old_build_serves: outcomes::until_used,
     removed_writes: None,
     common_writes: |_| Vec::new(),
     new_writes: |_| Vec::new(),
@@ -111,12 +118,14 @@ pub(super) const CHANGES: [Change; 17] = [
     },
     Change {
         name: "remove-field",
+        old_build_serves: outcomes::until_discarded,
         old: build!(counting),
         new: build!(base_losing_payments),
         ..UNCHANGED
     },
     Change {
         name: "remove-method",
+        old_build_serves: outcomes::always,
         old: build!(with_tips),
         new: build!(without_tips),
         removed_writes: Some(|id| one(json!({"Tip": {"id": id}}), format!("pay {id}"))),
@@ -124,6 +133,7 @@ pub(super) const CHANGES: [Change; 17] = [
     },
     Change {
         name: "rename-first-step",
+        old_build_serves: outcomes::always,
         old: build!(old_name),
         new: build!(both_names),
         common_writes: add,
@@ -131,6 +141,7 @@ pub(super) const CHANGES: [Change; 17] = [
     },
     Change {
         name: "rename-second-step",
+        old_build_serves: outcomes::always,
         oldest: Some(build!(old_name)),
         old: build!(both_names),
         new: build!(new_name),
@@ -156,13 +167,19 @@ pub(super) const CHANGES: [Change; 17] = [
     },
     Change {
         name: "map-to-table",
+        old_build_serves: outcomes::until_rows_are_on_disk,
         old: build!(small_sums),
         new: build!(table_of_sums),
         common_writes: |id| set(id, 7),
         has_table: true,
         ..UNCHANGED
     },
-    Change { name: "guard-rule", new: build!(with_guarded_rule), ..UNCHANGED },
+    Change {
+        name: "guard-rule",
+        old_build_serves: outcomes::until_activated,
+        new: build!(with_guarded_rule),
+        ..UNCHANGED
+    },
     Change {
         name: "raise-release-with-table",
         old: build!(table_of_sums),

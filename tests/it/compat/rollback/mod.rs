@@ -11,6 +11,7 @@ mod large_states;
 mod members;
 mod mistakes;
 mod new_members;
+mod outcomes;
 mod restores;
 mod returned_parameter;
 mod scenario;

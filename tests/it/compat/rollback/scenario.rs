@@ -45,12 +45,9 @@ pub(super) async fn run(cell: Cell) {
             scenario.go_back(deployment).await
         }
     };
-    println!(
-        "CELL {} {deployment:?} {:?} {mode:?} {old_build_serves} {:?}",
-        change.name,
-        cell.snapshots,
-        scenario.members.refusals.first()
-    );
+    let refusals = &scenario.members.refusals;
+    assert_eq!(old_build_serves, (change.old_build_serves)(cell), "refusals: {refusals:?}");
+
     if deployment != Deployment::LaggingUpgrade {
         scenario.members.assert_equal_builds_agree("after the rollback").await;
     }
