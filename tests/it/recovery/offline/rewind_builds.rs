@@ -157,8 +157,8 @@ async fn build_may_drop_the_fields_that_a_deployment_has_removed() {
     let base = production.backup(1, "base").await;
     let early = production.put(2, Some(8)).await;
 
-    let mut production = production.deploy::<plain::Shop>().await;
-    let late = production.put(3).await;
+    let mut production = production.deploy::<lossy::Shop>().await;
+    let late = lossy::ShopHandle::from(production.cluster.node(1).handle()).put(3).await.unwrap();
     production.stop().await;
     let copy = production.copy(1);
 
