@@ -17,27 +17,27 @@ struct Mistake {
     history: &'static [Build],
     writes: Writes,
     wrong: Build,
-    /// The path that the refusal names if there is a snapshot.
-    path: &'static str,
+    /// The field or the change that the refusal names if there is a snapshot.
+    cause: &'static str,
 }
 
 const ADDED_METHOD: &[Build] = &[build!(base), build!(with_method)];
 
 const REVERT_WITH_A_QUERY: Mistake =
-    Mistake { history: ADDED_METHOD, writes: add, wrong: build!(with_query), path: "Shop.extra" };
+    Mistake { history: ADDED_METHOD, writes: add, wrong: build!(with_query), cause: "Shop.extra" };
 
 const FIELD_THAT_THE_LOG_IMPLIES: Mistake = Mistake {
     history: &[build!(counting)],
     writes: pay,
     wrong: build!(base),
-    path: "Shop.payments",
+    cause: "Shop.payments",
 };
 
 const LIST_READ_AS_A_SET: Mistake = Mistake {
     history: &[build!(keeping_sets), build!(keeping_lists)],
     writes: |id| keep(id, &json!([9, 9, 1])),
     wrong: build!(keeping_sets),
-    path: "Shop.kept",
+    cause: "reading a list as a set",
 };
 
 const SKIPPED_FIELD: Mistake = Mistake { wrong: build!(skipping_extra), ..REVERT_WITH_A_QUERY };
@@ -64,7 +64,7 @@ const MISTAKES: [(&str, Mistake); 14] = [
             history: &[build!(fee_outside)],
             writes: add,
             wrong: build!(fee_in_terms),
-            path: "Shop.fee",
+            cause: "Shop.fee",
         },
     ),
     (
@@ -73,7 +73,7 @@ const MISTAKES: [(&str, Mistake); 14] = [
             history: &[build!(old_jobs), build!(new_jobs)],
             writes: add,
             wrong: build!(old_jobs),
-            path: "Job.retries",
+            cause: "Job.retries",
         },
     ),
     (
@@ -82,7 +82,7 @@ const MISTAKES: [(&str, Mistake); 14] = [
             history: &[build!(wide_map)],
             writes: put_extra,
             wrong: build!(narrow_map),
-            path: "Row.extra",
+            cause: "Row.extra",
         },
     ),
     ("list read as a set", LIST_READ_AS_A_SET),
@@ -92,7 +92,7 @@ const MISTAKES: [(&str, Mistake); 14] = [
             history: &[build!(keeping_f32), build!(keeping_f64)],
             writes: |id| keep(id, &json!(16_777_217.25)),
             wrong: build!(keeping_f32),
-            path: "Shop.kept",
+            cause: "not every `f64` fits",
         },
     ),
     (
@@ -101,7 +101,7 @@ const MISTAKES: [(&str, Mistake); 14] = [
             history: &[build!(keeping_old_tiers), build!(keeping_new_tiers)],
             writes: |id| keep(id, &json!("Gold")),
             wrong: build!(keeping_old_tiers),
-            path: "Tier::Gold",
+            cause: "Tier::Gold",
         },
     ),
 ];
@@ -126,7 +126,7 @@ async fn assert_refused(mistake: &Mistake, mode: Mode, has_snapshot: bool) {
 
     assert!(!members.deploy(&[3], mistake.wrong).await, "the wrong build serves");
     members.stop(3).await;
-    assert!(!has_snapshot || members.has_refusal(mistake.path), "{:?}", members.refusals);
+    assert!(!has_snapshot || members.has_refusal(mistake.cause), "{:?}", members.refusals);
 
     let right = *mistake.history.last().unwrap();
     assert!(members.deploy(&[3], right).await, "{:?}", members.refusals);
