@@ -119,7 +119,13 @@ impl EventualStatus {
     pub fn accepts_writes(&self) -> bool {
         let is_running = self.fault.is_none() && self.outdated.is_none();
         let blocks_writes = |code: &ErrorCode| {
-            matches!(code, ErrorCode::Removed | ErrorCode::Misconfigured | ErrorCode::BacklogFull)
+            matches!(
+                code,
+                ErrorCode::Removed
+                    | ErrorCode::SplitBrain
+                    | ErrorCode::Misconfigured
+                    | ErrorCode::BacklogFull
+            )
         };
         is_running && self.waits_for.is_none() && !self.warning_facts.iter().any(blocks_writes)
     }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::{
     error::{CodedError, Error, ErrorCode},
     eventual::types::EventualMembership,
-    runtime::{Runtime, sync::Mutex},
+    runtime::sync::Mutex,
     transport::Peer,
     types::ids::NodeId,
 };
@@ -45,31 +45,15 @@ impl Replicator {
 
 /// The current membership and its replication tasks.
 #[derive(Debug)]
-pub(crate) struct EventualMembershipState<R: Runtime> {
+pub(crate) struct EventualMembershipState {
     pub(crate) members: EventualMembership,
-    /// When this node first saw a membership that excludes it.
-    pub(crate) excluded_since: Option<R::Instant>,
-    /// Whether this node's forced recovery was overridden, so that it is sending its log to the
-    /// winning side and will then stop.
-    pub(crate) is_handing_over: bool,
-    /// A peer's membership that challenges this node's, to be examined in the next pass.
-    pub(crate) challenger: Option<EventualMembership>,
-    /// Whether the challenger overrode the recovery when it was last examined.
-    pub(crate) is_yielding: bool,
     pub(crate) replicators: BTreeMap<NodeId, Arc<Replicator>>,
 }
 
-impl<R: Runtime> EventualMembershipState<R> {
+impl EventualMembershipState {
     /// Creates the state without starting any replication tasks.
     pub(crate) fn new(members: EventualMembership) -> Self {
-        Self {
-            members,
-            excluded_since: None,
-            is_handing_over: false,
-            challenger: None,
-            is_yielding: false,
-            replicators: BTreeMap::new(),
-        }
+        Self { members, replicators: BTreeMap::new() }
     }
 
     pub(crate) fn replicators(&self) -> impl Iterator<Item = Arc<Replicator>> + '_ {

@@ -44,7 +44,7 @@ impl<R: Runtime> HealthReporter<R> {
             waits_for.map(|node| format!("rejecting writes until first contact with node {node}"));
         let (fence_message, is_draining) = {
             let protocol = self.store.protocol();
-            (protocol.fence_message(), protocol.is_draining())
+            (protocol.write_fence().map(|fence| fence.text), protocol.is_draining())
         };
         let write_rejection = write_rejection.or(fence_message).or(is_draining.then(|| {
             "rejecting new writes while replicating this node's remaining writes to the other \

@@ -125,10 +125,12 @@ impl<R: Runtime> HealthReporter<R> {
             )
         };
 
+        let split_brain = self.store.protocol().split_brain_warning();
         let membership_warnings = self
-            .write_rejection_message()
-            .filter(|_| status.fault.is_none())
-            .map(|reason| ErrorCode::Removed.with_message(reason));
+            .write_rejection()
+            .into_iter()
+            .chain(split_brain)
+            .filter(|_| status.fault.is_none());
 
         // Report denied connections: they keep a removed node from learning of its removal.
         let denied: Vec<_> = self
@@ -137,7 +139,7 @@ impl<R: Runtime> HealthReporter<R> {
             .replicators()
             .filter_map(|replicator| replicator.access_denied_error())
             .collect();
-        let membership_warnings = membership_warnings.into_iter().chain(denied);
+        let membership_warnings = membership_warnings.chain(denied).collect::<Vec<_>>();
         let backlog_warning = self.store.protocol().backlog_warning();
         // `warnings` returns the transport's warnings with their error codes.
         let warnings = self
@@ -158,15 +160,15 @@ impl<R: Runtime> HealthReporter<R> {
     }
 
     /// Explains why this node rejects writes, if it is fenced or draining.
-    fn write_rejection_message(&self) -> Option<String> {
+    fn write_rejection(&self) -> Option<CodedError> {
         let protocol = self.store.protocol();
         let id = self.ctx.identity.node;
-        protocol.fence_message().or_else(|| {
+        protocol.write_fence().or_else(|| {
             protocol.is_draining().then(|| {
-                format!(
+                ErrorCode::Removed.with_message(format!(
                     "node {id} is rejecting new writes while it replicates its remaining writes \
                      to the other members. To decommission the node, shut it down and remove it"
-                )
+                ))
             })
         })
     }

@@ -39,7 +39,11 @@ use self::{
     revocation_feed::{RevocationFeed, RevocationNotice},
     revocation_outbox::{OutboxState, RevocationOutbox, RevokedResponse},
 };
-use super::types::{EventualMembership, HlcTimestamp, digest::contains_op, paxos::AcceptorState};
+use super::types::{
+    EventualMembership, HlcTimestamp,
+    digest::{contains_op, merge_into},
+    paxos::AcceptorState,
+};
 use crate::{
     command::applier::Outcome,
     encoding::codec,
@@ -82,6 +86,10 @@ pub(crate) struct FinalityRecord {
     /// Former members' disks. Operations have become final without them, so they can never rejoin.
     pub(crate) retired_disk_ids: BTreeSet<DiskId>,
 }
+
+/// An author that does not exist. It marks an [`OperationLogEntry::Excluded`] that only records
+/// which operations are replicated. A new kind of entry would lock out the previous build.
+const NOT_EXCLUDED: ReplicaId = ReplicaId { node: 0, incarnation: 0 };
 
 /// An entry in the operation log. Variants are encoded by position, so only append new ones.
 #[derive(Debug, Serialize, Deserialize)]
@@ -126,7 +134,7 @@ pub(crate) enum OperationLogEntry {
     Acceptor(AcceptorState),
     /// This node was *excluded*: it was removed, or its disk can no longer rejoin. `replicated`
     /// covers the operations that had reached the remaining members. An empty vector clears the
-    /// exclusion.
+    /// exclusion. A vector that lists [`NOT_EXCLUDED`] describes the other side of a split brain.
     Excluded {
         replicated: VersionVector,
     },
@@ -176,13 +184,19 @@ pub(crate) struct LogMetadata {
     pub(crate) initial_app_version: Option<u32>,
     pub(crate) cluster_id: ClusterId,
     pub(super) acceptor: Option<AcceptorState>,
-    /// If this node was excluded, the operations that had reached the remaining members.
+    /// The operations that had reached the members that have excluded this node, or the other side
+    /// of a split brain.
     pub(crate) replicated_at_exclusion: Option<VersionVector>,
     pub(crate) state_hash: Option<FinalStateHash>,
     pub(crate) hlc_offset: Option<HlcOffset>,
 }
 
 impl LogMetadata {
+    /// Returns whether an earlier run stopped because it was no longer part of the cluster.
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.replicated_at_exclusion.as_ref().is_some_and(|it| !it.contains_key(&NOT_EXCLUDED))
+    }
+
     /// Updates the field that `entry` sets, if it is a metadata entry.
     pub(super) fn apply(&mut self, entry: &OperationLogEntry) {
         match entry {
@@ -471,21 +485,10 @@ impl OperationLog {
         self.append_entries(&entries.collect::<Vec<_>>(), on_durable);
     }
 
-    /// Reads the entire log from disk. This blocks.
-    pub(crate) fn read_all(&self) -> io::Result<RecoveredLog> {
-        // The 0 would seed the next incarnation. It is irrelevant here, because none starts.
-        recovery::recover(&*self.store, self.author.node, 0).map(|(_, recovered)| recovered)
-    }
-
     /// Returns the size of the entries that have not been purged.
     pub(crate) fn retained_bytes(&self) -> u64 {
         let state = self.state();
         state.end_offset - state.first_offset
-    }
-
-    /// Returns the estimated size of the operations appended since the last purge.
-    pub(crate) fn bytes_since_purge(&self) -> u64 {
-        self.state().bytes_since_purge
     }
 
     /// Returns the number of ceilings that were recovered at startup or appended since. Unlike
@@ -536,9 +539,46 @@ impl OperationLog {
         self.state().metadata.initial_app_version
     }
 
-    /// If this node was excluded, returns the operations that had reached the remaining members.
-    pub(crate) fn replicated_at_exclusion(&self) -> Option<VersionVector> {
-        self.state().metadata.replicated_at_exclusion.clone()
+    /// Returns the operations that had reached the members at an earlier exclusion. The other side of
+    /// a split brain does not count, because it may have been discarded since.
+    pub(crate) fn replicated_at_exclusion(&self) -> VersionVector {
+        let is_excluded = self.state().metadata.is_excluded();
+        if is_excluded { self.known_replicated() } else { VersionVector::new() }
+    }
+
+    /// Returns the operations that are logged as replicated, by an exclusion or a split brain.
+    fn known_replicated(&self) -> VersionVector {
+        let mut known = self.state().metadata.replicated_at_exclusion.clone().unwrap_or_default();
+        known.remove(&NOT_EXCLUDED);
+        known
+    }
+
+    /// Logs that the other side of a split brain has the `replicated` ones of the `local`
+    /// operations, or clears that record. An exclusion takes precedence.
+    pub(crate) fn save_replicated_on_rivals(
+        &self,
+        replicated: Option<&VersionVector>,
+        local: &VersionVector,
+    ) {
+        let record = replicated.map(|replicated| {
+            // The other side keeps writing, which must not cause an entry per call.
+            let shared = local.iter().filter_map(|(author, sequence)| {
+                Some((*author, *sequence.min(replicated.get(author)?)))
+            });
+            let mut record = self.known_replicated();
+            merge_into(&mut record, shared);
+            record.insert(NOT_EXCLUDED, 0);
+            record
+        });
+
+        let is_needed = {
+            let metadata = &self.state().metadata;
+            !metadata.is_excluded() && metadata.replicated_at_exclusion != record
+        };
+        if is_needed {
+            let entry = OperationLogEntry::Excluded { replicated: record.unwrap_or_default() };
+            self.save_metadata(entry, ignore_flush_result());
+        }
     }
 
     /// Returns this node's Paxos state for the next membership change.
@@ -689,6 +729,18 @@ mod tests {
             let (_, recovered) = OperationLog::open(Arc::new(copy), 1, random * 7_919, 0).unwrap();
             assert!(incarnations.insert(recovered.incarnation), "{}", recovered.incarnation);
         }
+    }
+
+    #[test]
+    fn copy_on_the_other_side_of_a_split_brain_is_no_exclusion() {
+        let store = MemoryLog::new();
+        let (log, _) = open(&store);
+        let operations = VersionVector::from([(operation(1).author, 1)]);
+        log.save_replicated_on_rivals(Some(&operations), &operations);
+
+        let (log, recovered) = open(&store.crash());
+        assert_eq!(log.known_replicated(), operations);
+        assert!(!recovered.metadata.is_excluded() && log.replicated_at_exclusion().is_empty());
     }
 
     #[test]

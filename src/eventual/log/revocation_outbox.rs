@@ -288,10 +288,8 @@ impl RevocationOutbox {
         // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
             nodes.extend(before.difference(after));
-            // On a removal, also adopt every other former member, or its notices might never be
-            // delivered. A former member can be left without a successor in two ways:
-            // - Its successor is the node that is being removed now.
-            // - It was on the losing side of a split brain, so no removal here assigned it one.
+            // On a removal, also adopt every other former member, because its successor may be the
+            // node that is being removed now.
             let is_removal = !before.is_subset(after);
             if is_removal {
                 let known_nodes = version_vector.keys().map(|author| author.node);

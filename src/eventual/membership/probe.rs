@@ -14,15 +14,14 @@ use crate::{
         context::EventualContext,
         log::OperationLogEntry,
         store::ProtocolStore,
-        types::{EventualMembership, HANDSHAKE_TIMEOUT},
+        types::{EventualMembership, HANDSHAKE_TIMEOUT, digest::merge_into},
     },
     runtime::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    status::eventual::VersionVector,
-    transport::{Peer, protocol_version, rpc::Rpc},
-    types::text::format_list,
+    transport::{Peer, cluster_ids_compatible, protocol_version, rpc::Rpc},
+    types::ids::NodeId,
 };
 
 /// Sends handshake requests, without adopting anything from the responses.
@@ -43,16 +42,6 @@ impl<R: Runtime> PeerProber<R> {
         timeout: Duration,
     ) -> Result<HandshakeResponse, Error> {
         let members = self.ctx.membership().members.clone();
-        self.send_handshake_with(members, peer, timeout).await
-    }
-
-    /// Like [`Self::send_handshake`], but reports `members` instead of this node's membership.
-    pub(crate) async fn send_handshake_with(
-        &self,
-        members: EventualMembership,
-        peer: &Peer,
-        timeout: Duration,
-    ) -> Result<HandshakeResponse, Error> {
         let node = self.ctx.identity.node;
         let disk_id = self.ctx.identity.disk;
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
@@ -60,6 +49,21 @@ impl<R: Runtime> PeerProber<R> {
         let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
         let reply = self.ctx.call_peer(peer, handshake.with_header(header), timeout).await?;
         HandshakeRequest::read_reply(&reply)
+    }
+
+    /// Sends a handshake to each of `members`. A response is `None` if the node is unreachable, or
+    /// belongs to another cluster.
+    pub(super) async fn poll_members(
+        &self,
+        members: &EventualMembership,
+    ) -> Vec<(NodeId, Option<HandshakeResponse>)> {
+        let requests = members.nodes.iter().map(async |(&node, addr)| {
+            let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
+            let response = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await.ok();
+            let cluster_id = self.store.cluster_id();
+            (node, response.filter(|it| cluster_ids_compatible(it.cluster_id, cluster_id)))
+        });
+        join_all(requests).await
     }
 
     /// Fails if another process with this node's ID responds at `local_addr`, this node's address.
@@ -92,7 +96,7 @@ impl<R: Runtime> PeerProber<R> {
     /// Logs that this node was excluded (removed, or its disk can no longer rejoin), and which
     /// operations the remaining members have. Returns a message that tells the operator whether any
     /// writes are unreplicated.
-    pub(crate) async fn record_exclusion(&self, members: &EventualMembership) -> String {
+    pub(crate) async fn record_exclusion(&self, members: &EventualMembership) -> &'static str {
         // A process may run under a member's ID without being that member. Its copy does not count.
         let is_member = |node, its_members: &EventualMembership| {
             !members.has_added(node, its_members) && !its_members.has_recovery_unknown_to(members)
@@ -100,22 +104,17 @@ impl<R: Runtime> PeerProber<R> {
         let own_members = self.ctx.membership().members.clone();
 
         // Fetch fresh version vectors, because the members may have received more operations.
-        let requests = members.nodes.iter().map(async |(&node, addr)| {
-            let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
-            match self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await {
-                Ok(it) => is_member(node, &it.members).then_some(it.version_vector),
-                _ if is_member(node, &own_members) => {
-                    self.store.inspect(|it| it.peers().replicated_on(&[node].into())).ok()
+        let mut replicated =
+            self.store.log().map(|log| log.replicated_at_exclusion()).unwrap_or_default();
+        for (node, response) in self.poll_members(members).await {
+            let reported = match response {
+                Some(it) if is_member(node, &it.members) => it.version_vector,
+                None if is_member(node, &own_members) => {
+                    self.store.protocol().peers().replicated_on(&[node].into())
                 }
-                _ => None,
-            }
-        });
-        let reported = join_all(requests).await.into_iter().flatten();
-        let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
-        let mut replicated = VersionVector::new();
-        for (author, sequence) in reported.chain(previously_logged).flatten() {
-            let highest = replicated.entry(author).or_default();
-            *highest = sequence.max(*highest);
+                _ => continue,
+            };
+            merge_into(&mut replicated, reported);
         }
 
         let has_unreplicated = self.store.inspect(|protocol| {
@@ -127,21 +126,12 @@ impl<R: Runtime> PeerProber<R> {
 
         // If the write fails, the next start detects the exclusion again.
         let _ = self.store.persist_metadata(OperationLogEntry::Excluded { replicated }).await;
-        let writes_note = match has_unreplicated {
+        match has_unreplicated {
             Ok(false) => "all of this node's writes have been replicated",
             _ => {
                 "some of this node's writes might not have been replicated; list them with \
                  `sixbells unreplicated --data-dir DIR`"
             }
-        };
-
-        if own_members.nodes.len() == 1 || !own_members.has_recovery_unknown_to(members) {
-            return writes_note.into();
         }
-        format!(
-            "{writes_note}. Stop all of nodes {} before you restart any of them, because an empty \
-             node can join the side that has lost",
-            format_list(own_members.nodes.keys())
-        )
     }
 }

@@ -82,8 +82,8 @@ impl ProtocolState {
         if let Some(error) = self.upgrade_required_error() {
             return Err(error);
         }
-        if let Some(message) = self.fence_message() {
-            return Err(Error::unavailable(message));
+        if let Some(fence) = self.write_fence() {
+            return Err(Error::unavailable(fence));
         }
         if self.is_draining {
             return Err(Error::Unavailable("the node is shutting down".into()));

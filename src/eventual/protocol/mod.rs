@@ -48,7 +48,7 @@ pub(super) mod tentative_log;
 mod tests;
 mod time;
 
-pub(crate) use self::peer_tracking::{FenceReason, PeerHandshake};
+pub(crate) use self::peer_tracking::PeerHandshake;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +83,7 @@ use crate::{
         version::ClusterVersion,
     },
     encoding::codec::CodecError,
-    error::Error,
+    error::{CodedError, Error},
     schema::{DELETED_METHOD_ADVICE, MISSING_FIELD_ADVICE},
     status::eventual::{ReplicaId, VersionVector},
     types::ids::{DiskId, NodeId},
@@ -175,8 +175,10 @@ pub(crate) struct ProtocolState {
     arrivals: ArrivalLog,
     /// Whether this node is leaving, and rejects writes while it replicates its remaining ones.
     is_draining: bool,
-    /// Set if writes are rejected because this node may no longer be a member.
-    write_fence: Option<FenceReason>,
+    /// Whether writes are rejected because an earlier run found that it was no longer a member.
+    is_excluded: bool,
+    /// The warning about a split brain, if there is one. Its code says whether writes are rejected.
+    split_brain: Option<CodedError>,
     /// The latest durable record of how much of the order is final.
     finality: FinalityRecord,
     peer_hashes: PeerStateHashes,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    FenceReason, OperationSource, ProtocolConfig, ProtocolError, ProtocolState,
+    OperationSource, ProtocolConfig, ProtocolError, ProtocolState,
     arrival_log::ArrivalLog,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
@@ -104,10 +104,8 @@ impl ProtocolState {
             ),
             arrivals,
             is_draining: false,
-            write_fence: metadata
-                .replicated_at_exclusion
-                .is_some()
-                .then_some(FenceReason::Excluded),
+            is_excluded: metadata.is_excluded(),
+            split_brain: None,
             finality: FinalityRecord::default(),
             peer_hashes: PeerStateHashes::default(),
             changed_response: None,

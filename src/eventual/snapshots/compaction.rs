@@ -26,7 +26,6 @@ use crate::{
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
-        log::OperationLog,
         protocol::{
             backlog::Volume,
             tentative_log::{AppliedState, FinalPrefix},
@@ -200,22 +199,14 @@ impl<R: Runtime> SnapshotService<R> {
     async fn compact_once(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
         self.snapshot_if_due(history).await?;
 
-        let may_be_overridden =
-            self.ctx.membership().members.may_be_overridden(self.ctx.wall_clock.now_ms());
         let final_prefix = self.snapshot_prefix()?;
 
         let compact_batch = || {
             self.store.with_protocol(|protocol| {
                 let (compacted, has_more) =
                     protocol.compact(&final_prefix.covered, COMPACTION_BATCH);
-                // Keep the log after a forced recovery (a removal of members without a vote). The
-                // removed members may turn out to be alive and undo the recovery. The log is then
-                // needed to send them this node's writes, or to list the writes that are lost.
-                let must_retain = |log: &OperationLog| {
-                    may_be_overridden && log.bytes_since_purge() < self.ctx.config.log_keep_bytes
-                };
                 // Purge only after the last batch, because each purge rewrites the revocations.
-                if !has_more && let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
+                if !has_more && let Some(log) = self.store.log() {
                     log.purge(&compacted);
                 }
                 Ok(has_more)

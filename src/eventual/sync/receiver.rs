@@ -14,7 +14,7 @@
 //! - The lock of the stages is taken before that of the protocol state.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -74,8 +74,6 @@ struct Incoming {
     dependencies: Vec<Dependency>,
     /// Whether the sender has further operations for this node.
     has_more: bool,
-    /// False in a handover, whose response cannot report staged operations.
-    may_stage: bool,
 }
 
 /// The next operations of a request whose dependencies are all here.
@@ -149,7 +147,7 @@ impl<R: Runtime> SyncReceiver<R> {
         }
     }
 
-    /// Handles a sync request, and responds in the format that its form requires.
+    /// Handles a sync request.
     pub(crate) async fn handle_sync(
         self: &Arc<Self>,
         id: RequestId,
@@ -157,11 +155,8 @@ impl<R: Runtime> SyncReceiver<R> {
         body: &Bytes,
     ) -> Message {
         match SyncMessage::decode(header, body) {
-            Ok(SyncMessage { request, link: Some(link) }) => {
+            Ok(SyncMessage { request, link }) => {
                 rpc::reply(id, &self.receive_on_link(request, link).await)
-            }
-            Ok(SyncMessage { request, link: None }) => {
-                rpc::reply(id, &self.receive(request, None).await.map(|response| response.digest))
             }
             Err(error) => rpc::reply::<()>(id, &Err(error)),
         }
@@ -177,7 +172,7 @@ impl<R: Runtime> SyncReceiver<R> {
         let known = self.bases.lock().get(&sender).cloned();
         let base = digest_base::expand_request(&mut request, link.vectors, known)?;
 
-        let mut response = self.receive(request, Some(link)).await?;
+        let mut response = self.receive(request, link).await?;
 
         base.shorten_response(&mut response);
         let mut bases = self.bases.lock();
@@ -190,26 +185,18 @@ impl<R: Runtime> SyncReceiver<R> {
     async fn receive(
         self: &Arc<Self>,
         request: SyncRequest,
-        link: Option<LinkExt>,
+        link: LinkExt,
     ) -> Result<SyncResponse, Error> {
         let SyncRequest { digest, operations, responses, acked_notices, is_draining } = request;
         let source = Source::Request { acked_notices, is_draining };
         let sender = digest.author();
+        let LinkExt { dependencies, wanted_members, is_relayed, has_more, .. } = link;
         let mut incoming = Incoming {
             total: operations.len(),
             rest: Delivery::new(digest, operations, responses),
-            dependencies: Vec::new(),
-            has_more: false,
-            may_stage: link.is_some(),
+            dependencies,
+            has_more,
         };
-        let mut wanted_members = BTreeSet::new();
-        let mut is_relayed = false;
-        if let Some(link) = link {
-            incoming.dependencies = link.dependencies;
-            incoming.has_more = link.has_more;
-            wanted_members = link.wanted_members;
-            is_relayed = link.is_relayed;
-        }
 
         // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
         // deadlock, because two requests may each contain operations that the other one needs.
@@ -288,7 +275,7 @@ impl<R: Runtime> SyncReceiver<R> {
             || commands >= BACKGROUND_REPLAY_MIN
             || stages.contains_key(&sender)
             || self.is_replaying.load(Ordering::Relaxed);
-        if !incoming.may_stage || !should_wait {
+        if !should_wait {
             return Ok(Part::Ready(delivery));
         }
 

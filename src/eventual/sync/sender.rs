@@ -253,7 +253,7 @@ impl<R: Runtime> SyncSender<R> {
         let is_draining = request.is_draining;
         let last_sent = request.operations.last().map(|last| (last.author, last.sequence));
         let sent = last_sent.is_some();
-        let request = SyncMessage { request, link: Some(ext) }.encode();
+        let request = SyncMessage { request, link: ext }.encode();
 
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;

@@ -25,11 +25,16 @@ const TAG_MASK: u64 = 0xffff_ffff;
 /// | Any other vote | Random | Random | 0 |
 /// | A forced recovery | 63 to 22: wall-clock time in ms | 21 to 1: random | 1 |
 ///
-/// The IDs of forced recoveries therefore sort by time. Older builds used random bits in place of
-/// the time and the tag.
+/// Older builds used random bits in place of the time and the tag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct MembershipId(u64);
+
+impl From<MembershipId> for u64 {
+    fn from(id: MembershipId) -> Self {
+        id.0
+    }
+}
 
 impl MembershipId {
     /// Returns the ID for a vote that adds no node.
@@ -53,11 +58,6 @@ impl MembershipId {
 
     pub(super) fn is_forced(self) -> bool {
         self.0 & FORCED_FLAG != 0
-    }
-
-    /// Returns the time of a forced recovery, by the clock of the node that forced it.
-    pub(super) fn recovered_at_ms(self) -> Option<u64> {
-        self.is_forced().then_some(self.0 >> TIME_SHIFT)
     }
 
     /// Returns whether this is the ID of a vote that added `node`.

@@ -1,11 +1,6 @@
 //! The sync request of anti-entropy replication, and its response.
 //!
-//! A request has two forms, which the version in its header word tells apart:
-//!
-//! | Form | Body | Response |
-//! |---|---|---|
-//! | Replication | [`SyncRequest`], then [`LinkExt`] | [`SyncResponse`] |
-//! | The handover after a split brain | [`SyncRequest`] | [`SyncDigest`] |
+//! A request's body is a [`SyncRequest`], followed by a [`LinkExt`].
 
 use std::collections::BTreeSet;
 
@@ -29,11 +24,8 @@ use crate::{
     types::ids::NodeId,
 };
 
-/// The version in the header word of a request with a [`LinkExt`].
+/// The version in the header word of a request.
 const REPLICATION_FORM: u16 = 14;
-
-/// The version in the header word of a request without one.
-const HANDOVER_FORM: u16 = 12;
 
 /// A sync request: the sender's digest, and operations that the receiver is missing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -48,7 +40,7 @@ pub(crate) struct SyncRequest {
     pub(crate) is_draining: bool,
 }
 
-/// The part of a sync request that only a replication task sends.
+/// The part of a sync request that describes the link.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LinkExt {
     /// The operations that the request omits, because their authors send them directly.
@@ -92,31 +84,26 @@ pub(crate) struct SyncResponse {
     pub(crate) is_full: bool,
 }
 
-/// A sync request in either form.
+/// A complete sync request.
 #[derive(Debug)]
 pub(crate) struct SyncMessage {
     pub(crate) request: SyncRequest,
-    /// `None` in a handover.
-    pub(crate) link: Option<LinkExt>,
+    pub(crate) link: LinkExt,
 }
 
 impl SyncMessage {
     pub(crate) fn encode(&self) -> Message {
-        let (form, body) = match &self.link {
-            Some(link) => (REPLICATION_FORM, codec::encode(&(&self.request, link))),
-            None => (HANDOVER_FORM, codec::encode(&self.request)),
-        };
-        Message { kind: Kind::Sync, request: pack_versions(form, 0), body: body.into() }
+        let body = codec::encode(&(&self.request, &self.link));
+        Message { kind: Kind::Sync, request: pack_versions(REPLICATION_FORM, 0), body: body.into() }
     }
 
-    /// Decodes a request in the form that its header word announces.
+    /// Decodes a request, unless its header word announces another form.
     pub(crate) fn decode(header: u128, body: &Bytes) -> Result<Self, Error> {
         match Versions::from_header(header).requester {
             REPLICATION_FORM => {
                 let (request, link) = decode_request(body)?;
-                Ok(Self { request, link: Some(link) })
+                Ok(Self { request, link })
             }
-            HANDOVER_FORM => Ok(Self { request: decode_request(body)?, link: None }),
             // `7095c113` sends form 0 if it has recorded no handshake with this node. This error
             // makes it repeat the handshake.
             form => Err(Error::invalid(format!("the sync request has the unknown form {form}"))),
@@ -187,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_have_the_bytes_of_protocol_version_19() {
+    fn request_has_the_bytes_of_protocol_version_19() {
         let link = LinkExt {
             dependencies: Vec::new(),
             wanted_members: [7].into(),
@@ -198,16 +185,12 @@ mod tests {
         pin(request(), "01_ 01_01_ 03_ 00_ 04_ 01_02_05_ 00  00_ 01_00 01_01_02_06_ 01");
         pin(&link, "00_ 01_07_ 00 01 01.08_");
 
-        for (form, link) in [(12, None), (14, Some(link))] {
-            let mut body = codec::encode(&request());
-            body.extend(link.iter().flat_map(codec::encode));
-
-            let message = SyncMessage { request: request(), link }.encode();
-            assert_eq!(message.request, pack_versions(form, 0));
-            assert_eq!(message.body, body);
-            let decoded = SyncMessage::decode(message.request, &message.body).unwrap();
-            assert_eq!(decoded.encode(), message);
-        }
+        let body = [codec::encode(&request()), codec::encode(&link)].concat();
+        let message = SyncMessage { request: request(), link }.encode();
+        assert_eq!(message.request, pack_versions(14, 0));
+        assert_eq!(message.body, body);
+        let decoded = SyncMessage::decode(message.request, &message.body).unwrap();
+        assert_eq!(decoded.encode(), message);
     }
 
     /// A sender responds to this code by repeating its handshake.

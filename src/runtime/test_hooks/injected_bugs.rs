@@ -69,8 +69,6 @@ pub enum Bug {
     LeavesAtOnce,
     /// In eventual mode, each duplicate of a command gets its own revocation notice.
     LetterTwice,
-    /// In eventual mode, a live majority stops for a node that was force-recovered without it.
-    MajorityYields,
     /// In eventual mode, no member takes over the revocations of a removed member.
     NoHeir,
     /// In eventual mode, timestamps follow the local clock even if it is far behind the majority.

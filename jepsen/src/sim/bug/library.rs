@@ -442,8 +442,6 @@ bugs! { EVENTUAL Eventual:
         "a node whose clock is behind wins every conflict";
     "stamps-stay-ahead" Bug::Library(Lib::StampsStayAhead), 20, &[3], &[Kind::WrongStart], high_load,
         "starting once with a wrong wall clock skews all later timestamps";
-    "majority-yields" Bug::Library(Lib::MajorityYields), 10, &[3], &[Kind::Overruled], high_load,
-        "a healthy majority stops because one node was force-recovered";
     "strange-replica" Bug::NondeterministicApply, 10, &[3], &[Kind::Partition], high_load,
         "one replica applies a command differently from the others";
     "false-commuting" Bug::FalseCommuting, 10, &[3], &[Kind::Partition], high_load,

@@ -218,7 +218,6 @@ async fn inject<S: StateMachine>(
         | Fault::RemoveBoth(_)
         | Fault::Close(_)
         | Fault::WrongStart(..)
-        | Fault::Overruled(_)
         | Fault::ReturningDisk(_) => match operate(cluster, fault).await {
             Attempt::Done => {}
             Attempt::Pointless | Attempt::Failed => return None,

@@ -154,9 +154,6 @@ pub enum Fault {
     /// Isolates a node whose wall clock is behind, and then restarts it with the clock ahead by the
     /// given duration.
     WrongStart(FaultTarget, Duration),
-    /// Isolates a node and forces a recovery on it while its peers are alive. The node must later
-    /// yield to the majority.
-    Overruled(FaultTarget),
 }
 
 macro_rules! kinds {
@@ -191,7 +188,7 @@ kinds! {
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
     RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
-    Order "orders", RareBranches "rare-branches", Close "close", WrongStart "wrong-start", Overruled "overruled",
+    Order "orders", RareBranches "rare-branches", Close "close", WrongStart "wrong-start",
 }
 
 impl Kind {
@@ -222,19 +219,12 @@ impl Kind {
         Kind::RemoveBoth,
         Kind::Close,
         Kind::WrongStart,
-        Kind::Overruled,
     ];
 
     /// Kinds that eventual-mode plans draw after the basic ones, so that enabling them does not
     /// change the faults that a seed has already drawn.
-    pub const EVENTUAL_LATER: &[Kind] = &[
-        Kind::RemoveBoth,
-        Kind::Backup,
-        Kind::Upgrade,
-        Kind::WrongStart,
-        Kind::Close,
-        Kind::Overruled,
-    ];
+    pub const EVENTUAL_LATER: &[Kind] =
+        &[Kind::RemoveBoth, Kind::Backup, Kind::Upgrade, Kind::WrongStart, Kind::Close];
 
     /// Kinds that apply only to strong mode, unless they are also in [`Kind::EVENTUAL_LATER`].
     pub const STRONG: &[Kind] = &[
@@ -305,7 +295,6 @@ impl Kind {
                 let seconds = [60, 86_400, 300 * 86_400, 80 * 365 * 86_400];
                 Fault::WrongStart(target, Duration::from_secs(*seconds.choose(rng).unwrap_or(&60)))
             }
-            Kind::Overruled => Fault::Overruled(target),
             Kind::Recover => Fault::Recover,
             Kind::WrongDate => {
                 Fault::WrongDate(target, Duration::from_secs(rng.random_range(1..7_200)))
@@ -376,7 +365,6 @@ impl Fault {
             Fault::RemoveBoth(_) => Kind::RemoveBoth,
             Fault::Close(_) => Kind::Close,
             Fault::WrongStart(..) => Kind::WrongStart,
-            Fault::Overruled(_) => Kind::Overruled,
             Fault::Recover => Kind::Recover,
             Fault::WrongDate(..) => Kind::WrongDate,
             Fault::OlderDisk(_) => Kind::OlderDisk,

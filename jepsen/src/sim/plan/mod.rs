@@ -336,7 +336,7 @@ impl Plan {
         self.calm.retain(|fault| match fault.kind() {
             Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
             Kind::RemoveBoth | Kind::Close => nodes >= 3,
-            Kind::WrongStart | Kind::Overruled => nodes >= 3 && has_steady_clocks,
+            Kind::WrongStart => nodes >= 3 && has_steady_clocks,
             _ => true,
         });
 

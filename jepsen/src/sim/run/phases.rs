@@ -410,7 +410,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     for fault in &plan.calm {
         let earlier_operations = clients.operation_numbers();
         // Collect revocation notices before a scenario that may discard the disk that holds them.
-        let preserves_notices = matches!(fault, Fault::Close(_) | Fault::Overruled(_));
+        let preserves_notices = matches!(fault, Fault::Close(_));
         if !preserves_notices {
             notices.collect(cluster, &cluster.active_nodes()).await;
         }
@@ -419,9 +419,6 @@ async fn eventual_liveness_phase<S: StateMachine>(
             Fault::Close(fault_target) => {
                 decommission::decommission(cluster, suite, clients, *fault_target, &mut notices)
                     .await
-            }
-            Fault::Overruled(fault_target) => {
-                decommission::recover_minority(cluster, suite, clients, *fault_target).await
             }
             Fault::WrongStart(fault_target, ahead) => {
                 clock_skew::run_scenario(cluster, suite, clients, *fault_target, *ahead).await

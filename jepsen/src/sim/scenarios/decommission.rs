@@ -1,9 +1,7 @@
-//! Eventual-mode scenarios in which a partitioned node leaves the cluster.
+//! Eventual-mode scenario in which a partitioned node leaves the cluster.
 //!
 //! Starting from a converged cluster, one node is isolated while both sides accept writes. The node
-//! is either decommissioned when the partition heals, or was force-recovered by mistake and must
-//! yield to the majority. Both scenarios check the guarantees in `docs/eventual.md`, and end by
-//! adding the node back with an empty disk.
+//! is decommissioned when the partition heals, and is then added back with an empty disk.
 //!
 //! [`RevocationNotices`] collects the revocation notices. The checks at the end of the run decide
 //! which responses needed a notice, and verify that no write was lost.
@@ -135,44 +133,6 @@ pub(crate) async fn decommission<S: StateMachine>(
 
     rejoin_after_convergence(cluster, node, other).await?;
     world::reach("fault: close");
-    Ok(())
-}
-
-/// Forces a recovery on an isolated node whose peers are alive. The node must stop itself once the
-/// partition heals.
-pub(crate) async fn recover_minority<S: StateMachine>(
-    cluster: &Arc<Cluster<S>>,
-    suite: &Suite<S>,
-    clients: &mut Clients<S>,
-    fault_target: FaultTarget,
-) -> Result<(), String> {
-    // Members compare the wall-clock time of the recovery with their own uptime, so this scenario
-    // needs clocks that neither drift nor jump.
-    let nodes = pick_target_and_peer(cluster, fault_target).filter(|_| cluster.has_steady_clocks());
-    let Some((node, other)) = nodes else { return Ok(()) };
-    let lost: Vec<Host> = cluster.active_nodes().into_iter().filter(|it| *it != node).collect();
-
-    let cut = isolate(cluster, node);
-    SimRuntime::sleep(Duration::from_secs(1)).await;
-    eventually("forced recovery has not succeeded", async || {
-        let lost = lost.clone();
-        let request = cluster
-            .ask_any(node, |running| async move { running.eventual()?.recover(lost).await.ok() });
-        request.await.flatten()
-    })
-    .await?;
-    write_on_both_sides(suite, clients, node, other).await?;
-
-    // The node is expected to stop itself.
-    cluster.lose(node);
-    cluster.expect_exit(node);
-    cluster.network.mend(&cut);
-    let stopped = async || (!cluster.is_up(node)).then_some(());
-    eventually("a force-recovered node has not yielded to the majority", stopped).await?;
-
-    cluster.retire(node);
-    rejoin_after_convergence(cluster, node, other).await?;
-    world::reach("fault: overruled");
     Ok(())
 }
 

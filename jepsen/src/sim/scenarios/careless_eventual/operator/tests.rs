@@ -40,53 +40,24 @@ fn reaches(
     stats.reached.keys().any(|reached| *reached == point)
 }
 
-/// Its next step could start a lost member, and so split the cluster without the checks' knowledge.
 #[test]
-fn operator_starts_no_lost_member_while_its_recovery_is_pending() {
+fn operator_ends_a_split_in_which_both_sides_have_final_writes() {
     let script = async |operator: &mut Operator<'_>| {
-        operator.hosts.stop(1).await?;
-        operator.hosts.stop(2).await?;
+        operator.hosts.network.cut_both(3, 1);
+        operator.hosts.network.cut_both(3, 2);
         SimRuntime::sleep(Duration::from_secs(2)).await;
 
-        operator.interrupts_requests = true;
-        operator.request(3, Request::Recover([1, 2].into())).await?;
-
-        let is_running = operator.hosts.running().contains(&3);
-        assert!(!is_running || operator.hosts.members_of(3) == [3].into());
-        Ok(())
-    };
-    assert!((0..50).any(|seed| reaches(
-        "the operator waited for a pending recovery",
-        seed,
-        script
-    )));
-}
-
-#[test]
-fn operator_ends_a_split_in_which_both_sides_have_added_one_id() {
-    let script = async |operator: &mut Operator<'_>| {
-        operator.hosts.is_split = true;
-        operator.hosts.stop(1).await?;
-        SimRuntime::sleep(Duration::from_secs(2)).await;
-        assert_eq!(operator.request_removal(2, &Request::Remove(1)).await?, Removal::Done);
-        SimRuntime::sleep(Duration::from_secs(1)).await;
-
-        operator.hosts.network.cut_both(2, 1);
-        operator.hosts.network.cut_both(2, 3);
-        assert_eq!(operator.request_removal(2, &Request::Remove(3)).await?, Removal::Done);
-        assert_eq!(
-            operator.request_removal(3, &Request::Recover([2].into())).await?,
-            Removal::Done
-        );
-        for via in [2, 3] {
-            assert_eq!(operator.request(via, Request::Add(1)).await?, Some(Ok(())));
+        operator.hosts.has_recovered = true;
+        operator.hosts.removed.insert(3);
+        for (via, request) in [(1, Request::Remove(3)), (3, Request::Recover([1, 2].into()))] {
+            assert_eq!(operator.request_removal(via, &request).await?, Removal::Done);
+            operator.hosts.write(via, Duration::ZERO);
         }
-        operator.hosts.addition_counts.insert(1, 2);
-        operator.hosts.mount_empty_volume(1);
-        operator.hosts.start(1, [1, 3].into()).await?;
         SimRuntime::sleep(Duration::from_secs(2)).await;
 
         repair::run(operator.hosts).await
     };
-    assert!(reaches("exempt: the operator had to choose a side", 0, script));
+    for seed in 0..4 {
+        assert!(reaches("exempt: the stopped side had final writes", seed, script));
+    }
 }
