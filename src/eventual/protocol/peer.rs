@@ -30,8 +30,10 @@ const INCARNATIONS_MAX: usize = 4;
 pub(crate) struct PeerState {
     /// The incarnation in the latest digest, or the default value before the first digest.
     pub(crate) author: ReplicaId,
-    /// The value of `author` before it last changed, if it has changed since the last response.
-    previous_author: Option<ReplicaId>,
+    /// The value of `author` before it last changed.
+    previous_author: ReplicaId,
+    /// The values of `previous_author` and `author` when the latest sync request was sent.
+    authors_before_request: [ReplicaId; 2],
     /// Earlier incarnations, and other processes that use this node ID. Their requests are
     /// rejected.
     replaced_authors: BTreeSet<ReplicaId>,
@@ -123,18 +125,19 @@ impl PeerState {
         self.replaced_authors.contains(&author)
     }
 
-    /// Records that `author` responded at the member's address.
+    /// Records that a sync request is about to be sent to the member's address.
+    pub(super) fn on_request_sent(&mut self) {
+        // A request from the real member may have arrived since a clone's, so the latest digest
+        // alone would miss the clone.
+        self.authors_before_request = [self.previous_author, self.author];
+    }
+
+    /// Records that `author` responded at the member's address. It replaces only the incarnations
+    /// that were known before the request, because a late response may come from an earlier run.
     pub(crate) fn confirm_author(&mut self, author: ReplicaId) {
         self.has_responded = true;
-        // A request from the real member may have arrived between a clone's request and this
-        // response, so checking only the latest digest would miss the clone.
-        if let Some(previous) = self.previous_author.take().filter(|previous| *previous != author) {
-            self.replaced_authors.insert(previous);
-        }
-        if self.author != author {
-            self.replaced_authors.insert(self.author);
-            self.replaced_authors.remove(&author);
-        }
+        self.replaced_authors.extend(self.authors_before_request);
+        self.replaced_authors.remove(&author);
     }
 
     /// Returns the operations that are known to be on the member's disk.
@@ -180,7 +183,7 @@ impl PeerState {
         if self.author != digest.author() {
             // The peer restarted, possibly on an empty disk. Any operations that it had not fsynced
             // are lost, so stop waiting for them.
-            self.previous_author = Some(self.author);
+            self.previous_author = self.author;
             self.author = digest.author();
             self.version_vector.clear();
             self.send_cursor = 0;
@@ -273,6 +276,7 @@ mod tests {
     }
 
     fn receive_response(peer: &mut PeerState, author: ReplicaId) {
+        peer.on_request_sent();
         peer.confirm_author(author);
         receive_request(peer, author);
     }
@@ -292,6 +296,31 @@ mod tests {
             assert!(peer.is_replaced(clone), "position {clone_position}");
             assert!(!peer.is_replaced(original), "position {clone_position}");
         }
+    }
+
+    #[test]
+    fn clone_is_detected_if_its_requests_always_overlap_a_response() {
+        let (original, clone) = (FIRST, SECOND);
+        let mut peer = PeerState::default();
+        for _ in 0..2 {
+            peer.on_request_sent();
+            receive_request(&mut peer, clone);
+            receive_request(&mut peer, original);
+            peer.confirm_author(original);
+        }
+        assert!(peer.is_replaced(clone) && !peer.is_replaced(original));
+    }
+
+    #[test]
+    fn late_response_does_not_replace_a_run_that_appeared_after_its_request() {
+        let mut peer = PeerState::default();
+        receive_response(&mut peer, FIRST);
+
+        peer.on_request_sent();
+        receive_request(&mut peer, SECOND);
+        peer.confirm_author(FIRST);
+
+        assert!(!peer.is_replaced(SECOND));
     }
 
     #[test]

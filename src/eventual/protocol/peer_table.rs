@@ -76,6 +76,13 @@ impl PeerTable {
         self.by_id.get(&node).and_then(|peer| peer.app_version)
     }
 
+    /// Records that a sync request is about to be sent to `node`.
+    pub(crate) fn on_request_sent(&mut self, node: NodeId) {
+        if let Some(peer) = self.by_id.get_mut(&node) {
+            peer.on_request_sent();
+        }
+    }
+
     /// Records whether an exchange with a peer succeeded.
     pub(crate) fn record_reachability(&mut self, node: NodeId, reached: bool) {
         if let Some(peer) = self.by_id.get_mut(&node) {

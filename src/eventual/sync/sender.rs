@@ -243,6 +243,7 @@ impl<R: Runtime> SyncSender<R> {
                 Batch { has_more: !is_relayed, ..Batch::default() }
             };
             let (request, ext) = self.build_request(protocol, batch, is_relayed);
+            protocol.peers_mut().on_request_sent(node);
             Ok((request, ext, protocol.arrivals().durable_count()))
         })?;
 
