@@ -7,7 +7,7 @@ use sixbells::AdminClient;
 use crate::cluster::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replacement_can_keep_the_id_of_the_lost_member_in_eventual_mode() {
+async fn replacement_takes_the_address_of_the_lost_member_under_a_new_id_in_eventual_mode() {
     let cluster = Cluster::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -18,9 +18,11 @@ async fn replacement_can_keep_the_id_of_the_lost_member_in_eventual_mode() {
 
     // The request is refused for as long as node 3 counts as running.
     let admin = AdminClient::connect([&cluster.addrs[&1]], "").unwrap();
-    let replace = async || admin.replace(3, 3, &cluster.addrs[&3]).await.is_ok();
+    let replace = async || admin.replace(3, 4, &cluster.addrs[&3]).await.is_ok();
     let replaced = tokio::time::timeout(Duration::from_mins(1), eventually(replace)).await;
 
     replaced.expect("the replacement ends");
-    assert_eq!(nodes[0].status().members, cluster.addrs);
+    let members = nodes[0].status().members;
+    assert!(members.keys().eq(&[1, 2, 4]));
+    assert_eq!(members[&4], cluster.addrs[&3]);
 }

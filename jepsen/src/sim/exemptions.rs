@@ -45,7 +45,6 @@ exemptions! {
     RecoveryLoss "a forced recovery lacked a write",
     SecondSurvivor "a second survivor was recovered",
     StoppedSide "the stopped side had final writes",
-    LateWrite "a member held a late write from a returned volume",
     UnreplicatedWrite "a write was lost with its node",
     RepeatedNotice "a successor repeated a notice",
     NoSuccessor "a notice had no intact successor",

@@ -81,9 +81,9 @@ impl Operation {
 pub(crate) struct FinalityRecord {
     /// No further operation can have a timestamp at or below this one.
     pub(crate) final_up_to: HlcTimestamp,
-    /// The disk ID of each participating member, by node ID, where known.
+    /// The disk that each node ID belongs to, where known.
     pub(crate) disk_ids: BTreeMap<NodeId, DiskId>,
-    /// Former members' disks. Operations have become final without them, so they can never rejoin.
+    /// The disks that an earlier build has retired. They can never rejoin.
     pub(crate) retired_disk_ids: BTreeSet<DiskId>,
 }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use super::{
     FinalityRecord, OperationLog, OperationLogEntry, OperationLogState,
     revocation_feed::{RevocationFeed, RevocationNotice},
-    revocation_outbox::{LostDisk, OutboxState, RevocationBatch, RevocationOutbox},
+    revocation_outbox::{OutboxState, RevocationBatch, RevocationOutbox},
 };
 use crate::{
     eventual::types::EventualMembership,
@@ -102,38 +102,24 @@ impl OperationLog {
         }
     }
 
-    /// Warns if this node has lost responses with an earlier disk. The member that it has just
-    /// replaced may have been delivering their notices.
-    fn warn_if_own_responses_are_lost(&self, version_vector: &VersionVector) {
-        let mut own = version_vector.keys().filter(|author| author.node == self.author.node);
-        if own.any(|author| !self.has_all_responses_of(*author)) {
-            self.warn_of_unknown_responses(self.author.node);
-        }
-    }
-
     fn warn_of_unknown_responses(&self, issuer: u64) {
         tracing::warn!(
             node = self.author.node,
-            "this node has taken over the revocation notices of a removed member or a lost disk, \
+            "this node has taken over the revocation notices of a removed member, \
              but does not have all of the responses that node {issuer} gave to clients, so it \
              cannot tell whether they were revoked. Some notices might never be delivered"
         );
     }
 
     /// Changes the outbox state and logs it, without waiting for the fsync.
-    fn update_outbox_state<T: Default>(
-        &self,
-        change: impl FnOnce(&mut OperationLogState) -> T,
-    ) -> T {
-        let mut result = T::default();
+    fn update_outbox_state(&self, change: impl FnOnce(&mut OperationLogState)) {
         let entries = self.update_outbox(|state| {
-            result = change(state);
+            change(state);
             Vec::new()
         });
         if !entries.is_empty() {
             self.append_entries(&entries, ignore_flush_result());
         }
-        result
     }
 
     /// Called at startup. If the log comes from a build that did not record peers' responses, marks
@@ -190,27 +176,10 @@ impl OperationLog {
         version_vector: &VersionVector,
         on_durable: FlushCallback,
     ) {
-        let replaces_successor = self.update_outbox_state(|state| {
-            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector)
+        self.update_outbox_state(|state| {
+            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector);
         });
-        if replaces_successor {
-            self.warn_if_own_responses_are_lost(version_vector);
-        }
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
-    }
-
-    /// Logs the effect of [`RevocationOutbox::on_lost_disk`].
-    pub(crate) fn on_lost_disk(
-        &self,
-        lost: &LostDisk,
-        members: &BTreeSet<NodeId>,
-        version_vector: &VersionVector,
-    ) {
-        let replaces_successor = self
-            .update_outbox_state(|state| state.outbox.on_lost_disk(lost, members, version_vector));
-        if replaces_successor {
-            self.warn_if_own_responses_are_lost(version_vector);
-        }
     }
 
     /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.

@@ -9,10 +9,8 @@
 //!
 //! - The node that returned a response delivers its notice. If that node is removed, its
 //!   successor takes over: the remaining member with the lowest ID.
-//! - If a member restarts on a new disk, the incarnations that ran on the lost disk also get a
-//!   successor: the member with the lowest ID, not counting the one that restarted.
-//! - If a successor is removed or loses its disk, its own successor also takes over the notices
-//!   that it had taken over.
+//! - If a successor is removed, its own successor also takes over the notices that it had taken
+//!   over.
 //! - A successor skips notices that are known to have been acknowledged, so the outbox drops their
 //!   commands.
 //! - A retried command produces one notice, even if several nodes accepted it.
@@ -59,16 +57,6 @@ pub(crate) struct RevocationBatch {
     pub(crate) unknown_up_to: VersionVector,
 }
 
-/// A disk that a member has replaced.
-#[derive(Debug)]
-pub(crate) struct LostDisk {
-    pub(crate) node: NodeId,
-    /// The incarnations that ran on the disk.
-    pub(crate) authors: Vec<ReplicaId>,
-    /// The members at the time when the loss was noticed.
-    pub(crate) members: BTreeSet<NodeId>,
-}
-
 /// The outbox's durable state. Each version vector is a watermark: one sequence number per author.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutboxState {
@@ -77,13 +65,13 @@ pub(crate) struct OutboxState {
     /// Notices up to here have been acknowledged on some node.
     pub(crate) acked_up_to: VersionVector,
     /// This node has already added the notices up to here to its feed, as their authors' successor.
-    /// Every author whose disk is known to be lost has an entry, which is 0 if nothing was claimed.
+    /// Earlier builds also gave an entry to each author whose disk was replaced.
     claimed_up_to: VersionVector,
     /// The removed members that this node has *adopted*: it is their successor, and delivers their
     /// notices.
     adopted_nodes: BTreeSet<NodeId>,
-    /// Adopted incarnations whose node ID belongs to a current member, because that member was
-    /// added again or restarted on a new disk.
+    /// Adopted incarnations whose node ID belongs to a current member, because an earlier build let
+    /// that member be added again, or restart on a new disk.
     adopted_authors: BTreeSet<ReplicaId>,
 }
 
@@ -273,17 +261,15 @@ impl RevocationOutbox {
     }
 
     /// Updates whose notices this node delivers when the members change from `before` to `after`.
-    /// `version_vector` is this node's version vector. Returns whether this node replaces a member
-    /// that may itself have been a successor.
+    /// `version_vector` is this node's version vector.
     pub(super) fn on_membership_change(
         &mut self,
         before: &BTreeSet<NodeId>,
         after: &BTreeSet<NodeId>,
         version_vector: &VersionVector,
-    ) -> bool {
+    ) {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =
             &mut self.state;
-        let mut replaces_successor = false;
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
@@ -295,45 +281,15 @@ impl RevocationOutbox {
                 let known_nodes = version_vector.keys().map(|author| author.node);
                 nodes.extend(known_nodes.filter(|node| !after.contains(node)));
             }
-            replaces_successor = before.difference(after).any(|it| may_be_successor(*it, before));
-            if replaces_successor {
+            if before.difference(after).any(|it| may_be_successor(*it, before)) {
                 authors.extend(claimed_up_to.keys());
             }
         }
 
-        // If a node ID is added again, keep responsibility only for its earlier incarnations.
+        // If an earlier build has added a node ID again, keep responsibility only for its earlier incarnations.
         let is_readded = |node: &NodeId| nodes.contains(node) && after.contains(node);
         authors.extend(version_vector.keys().filter(|author| is_readded(&author.node)));
         nodes.retain(|node| !after.contains(node));
-        replaces_successor
-    }
-
-    /// Updates whose notices this node delivers after a member has lost its disk. `members` are
-    /// the current members, and `version_vector` is this node's version vector. Returns whether
-    /// this node replaces a disk that may itself have been a successor.
-    pub(super) fn on_lost_disk(
-        &mut self,
-        lost: &LostDisk,
-        members: &BTreeSet<NodeId>,
-        version_vector: &VersionVector,
-    ) -> bool {
-        let OutboxState { adopted_authors, claimed_up_to, .. } = &mut self.state;
-        // Every member remembers these authors, because it may replace their successor later.
-        for author in &lost.authors {
-            claimed_up_to.entry(*author).or_default();
-        }
-        if members.iter().find(|other| **other != lost.node) != Some(&self.node_id) {
-            return false;
-        }
-        adopted_authors.extend(&lost.authors);
-        let replaces_successor = may_be_successor(lost.node, &lost.members);
-        if replaces_successor {
-            // The member's new disk is the successor of the nodes that were removed after the loss.
-            let was_member = |node: &NodeId| lost.members.contains(node) || members.contains(node);
-            let removed = version_vector.keys().filter(|author| !was_member(&author.node));
-            adopted_authors.extend(claimed_up_to.keys().chain(removed));
-        }
-        replaces_successor
     }
 
     /// Returns whether this node is the successor of `author`, an earlier incarnation of a current

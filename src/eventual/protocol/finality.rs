@@ -12,13 +12,10 @@
 //!   await their fsync, and an unverified incarnation may be a clone with another disk.
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
-//! - The record lists the participating disks. A disk is retired once its member is removed, or
-//!   another disk [joins](super::joining) in its place. It can never rejoin, because its operations
-//!   might belong below the frontier of some member, even if this node's frontier has not moved.
+//! - The record also lists the disk that each node ID [belongs to](super::joining).
 
 use super::{
     ProtocolError, ProtocolState,
-    peer::PeerState,
     tentative_log::{AppliedState, FinalPrefix},
 };
 use crate::{
@@ -28,7 +25,6 @@ use crate::{
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::ReplicaId,
-    types::ids::{DiskId, NodeId},
 };
 
 impl ProtocolState {
@@ -75,83 +71,30 @@ impl ProtocolState {
         closed_timestamps.fold(local, HlcTimestamp::min)
     }
 
-    /// Returns the record to persist if more operations can become final, or the disks have changed.
+    /// Returns the record to persist if more operations can become final, or a disk must be recorded.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
         let frontier = self.finality_frontier();
         debug_assert!(
             frontier <= Some(self.clock.closed_timestamp()),
             "only closed timestamps become final"
         );
-        if frontier.is_none() && !self.has_unrecorded_disks() {
+        let new_disks = self.disks_to_record();
+        if frontier.is_none() && new_disks.is_empty() {
             return None;
         }
 
         let mut record = self.finality.clone();
         record.final_up_to = frontier.unwrap_or(record.final_up_to);
-        let FinalityRecord { disk_ids: disks, retired_disk_ids: retired, .. } = &mut record;
-        disks.insert(self.author.node, self.disk_id);
-
-        // Retire the disks of removed members, and those that a member has replaced. A node that
-        // is merely missing from `peers` can return until something is final without it.
-        if self.are_members_logged || frontier.is_some() {
-            let removed = disks.extract_if(.., |node, _| !self.is_member(*node));
-            retired.extend(removed.map(|(_, disk_id)| disk_id));
-        }
-        for (node, peer) in &self.peers.by_id {
-            if peer.disk_id == 0 || (frontier.is_none() && !self.should_record_disk(peer)) {
-                continue;
-            }
-            retired.extend(disks.get(node).filter(|recorded| **recorded != peer.disk_id));
-            // Until its notices have a successor, the lost disk must be noticed again by a restart.
-            if !self.has_lost_disk(*node, peer) {
-                disks.insert(*node, peer.disk_id);
-            }
-        }
-        (frontier.is_some() || record != self.finality).then_some(record)
-    }
-
-    /// Returns whether the record lists a removed member, or lacks a disk that it should list.
-    fn has_unrecorded_disks(&self) -> bool {
-        let recorded = &self.finality.disk_ids;
-        let is_unrecorded = |(node, peer): (&NodeId, &PeerState)| {
-            recorded.get(node) != Some(&peer.disk_id) && self.should_record_disk(peer)
-        };
-        let lists_removed_member = !self.is_joining()
-            && self.are_members_logged
-            && recorded.keys().any(|node| !self.is_member(*node));
-        lists_removed_member || self.peers.by_id.iter().any(is_unrecorded)
-    }
-
-    fn is_member(&self, node: NodeId) -> bool {
-        node == self.author.node || self.peers.by_id.contains_key(&node)
+        record.disk_ids.insert(self.author.node, self.disk_id);
+        record.disk_ids.extend(new_disks);
+        Some(record)
     }
 
     /// Applies a finality record, which must already be durable.
     pub(crate) fn finalize(&mut self, finality: FinalityRecord) {
         self.finality = finality;
-        // A disk that has returned during the fsync of its retirement must not count as in use.
-        for peer in self.peers.by_id.values_mut() {
-            if self.finality.retired_disk_ids.contains(&peer.disk_id) {
-                peer.reset_closed_timestamp();
-            }
-        }
         self.tentative.finalize_up_to(self.finality.final_up_to);
         self.fold_history();
-    }
-
-    /// Returns whether `node` has joined, on any disk.
-    pub(crate) fn has_recorded_disk(&self, node: NodeId) -> bool {
-        self.finality.disk_ids.contains_key(&node)
-    }
-
-    /// Returns the disk that is durably recorded for `node`.
-    pub(crate) fn recorded_disk(&self, node: NodeId) -> Option<DiskId> {
-        self.finality.disk_ids.get(&node).copied()
-    }
-
-    /// Returns whether a disk belongs to a removed member, or has been replaced.
-    pub(crate) fn is_retired(&self, disk_id: DiskId) -> bool {
-        self.finality.retired_disk_ids.contains(&disk_id)
     }
 
     /// Advances the local closed timestamp to now. Does nothing until this node has tried to

@@ -26,8 +26,7 @@
 //!   assign a timestamp below a finality frontier that it does not know about.
 //! - A new node takes no operations until every peer has responded. Otherwise it could take those
 //!   of a removed node, which belong below that frontier.
-//! - A new node closes no timestamp until every peer has retired the disk that it replaces; see
-//!   [`joining`].
+//! - A new node closes no timestamp until every peer has recorded its disk; see [`joining`].
 
 mod accept;
 mod arrival_log;
@@ -191,8 +190,6 @@ pub(crate) struct ProtocolState {
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: PeerTable,
-    /// Whether the members come from the log. Otherwise they come from `peers`, which may be wrong.
-    are_members_logged: bool,
     skew: ClockSkew,
 }
 

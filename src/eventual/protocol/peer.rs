@@ -13,10 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
-    eventual::{
-        log::recovery::are_of_different_disks,
-        types::{HlcTimestamp, SyncDigest, digest::merge_into},
-    },
+    eventual::types::{HlcTimestamp, SyncDigest, digest::merge_into},
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
     types::ids::{DiskId, NodeId},
@@ -41,17 +38,11 @@ pub(crate) struct PeerState {
     pub(crate) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(crate) disk_id: DiskId,
-    /// Whether `disk_id` is to be recorded because that disk or this node is
-    /// [joining](super::joining).
+    /// Whether `disk_id` may be recorded, because it has asked to [join](super::joining), or has
+    /// joined.
     pub(super) is_disk_confirmed: bool,
     /// Whether the peer has durably recorded this node's disk, at this node's request.
     pub(super) has_recorded_our_disk: bool,
-    /// The members at the time when the peer was found to have a new disk. Set until this node has
-    /// decided whether it must deliver the old disk's revocation notices.
-    pub(crate) members_at_disk_loss: Option<BTreeSet<NodeId>>,
-    /// Whether this node restarted before it had recorded a disk for the peer. Set until it has
-    /// looked for operations from an earlier disk.
-    pub(super) was_disk_unrecorded: bool,
     /// The application version, or `None` before a handshake.
     pub(crate) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` before a handshake.
@@ -68,8 +59,6 @@ pub(crate) struct PeerState {
     pub(crate) handshake_vector: VersionVector,
     /// The effective closed timestamp: no new operation at or below it will come from this peer.
     pub(crate) closed_timestamp: HlcTimestamp,
-    /// The first value that `closed_timestamp` was given since it was last discarded.
-    first_closed_timestamp: Option<HlcTimestamp>,
     /// The oldest and the newest digest whose operations have not all arrived. Keeping the oldest
     /// ensures progress for a node that always lags slightly.
     pending_digests: VecDeque<SyncDigest>,
@@ -101,11 +90,6 @@ impl PeerState {
     /// Returns whether a digest has arrived from this peer.
     pub(super) fn has_sent_digest(&self) -> bool {
         self.author != ReplicaId::default()
-    }
-
-    /// Returns whether a recent digest came from another disk than the one that `author` runs on.
-    pub(super) fn has_digest_from_other_disk(&self, author: ReplicaId) -> bool {
-        self.op_counts.keys().any(|sender| are_of_different_disks(*sender, author))
     }
 
     /// Returns whether this node has tried to contact the peer, successfully or not. A member that
@@ -145,14 +129,6 @@ impl PeerState {
         &self.stored_vector
     }
 
-    /// Returns whether the disk in the latest handshake holds operations and closes new timestamps.
-    /// A new disk does so once it has joined, and an old one once no peer has reported it retired.
-    pub(super) fn is_disk_in_use(&self) -> bool {
-        self.verified_author == self.handshake_author
-            && !self.stored_vector.is_empty()
-            && self.first_closed_timestamp.is_some_and(|first| first < self.closed_timestamp)
-    }
-
     /// Forgets what other incarnations have stored, because `author` may run on another disk.
     pub(super) fn set_verified_author(&mut self, author: ReplicaId) {
         if std::mem::replace(&mut self.verified_author, author) != author {
@@ -163,6 +139,9 @@ impl PeerState {
     /// Records the operations in a digest that is known to come from the real member.
     pub(super) fn record_stored(&mut self, digest: &SyncDigest) {
         self.set_verified_author(digest.author());
+        // Only a disk that has joined closes timestamps.
+        self.is_disk_confirmed |=
+            digest.author() == self.handshake_author && digest.closed_timestamp > HlcTimestamp(0);
         let stored = digest.version_vector.iter().map(|(author, sequence)| (*author, *sequence));
         merge_into(&mut self.stored_vector, stored);
     }
@@ -206,7 +185,6 @@ impl PeerState {
     /// Discards the effective and pending closed timestamps.
     pub(crate) fn reset_closed_timestamp(&mut self) {
         self.closed_timestamp = HlcTimestamp(0);
-        self.first_closed_timestamp = None;
         self.has_sent_request = false;
         self.pending_digests.clear();
     }
@@ -227,7 +205,6 @@ impl PeerState {
         };
         while let Some(digest) = self.pending_digests.pop_front_if(is_ready) {
             self.closed_timestamp = self.closed_timestamp.max(digest.closed_timestamp);
-            self.first_closed_timestamp.get_or_insert(self.closed_timestamp);
             self.activated_digests += 1;
             self.has_synced = true;
         }

@@ -114,7 +114,6 @@ impl ProtocolState {
             reported_op_counts: BTreeMap::new(),
             skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
             peers: PeerTable::new(others),
-            are_members_logged: metadata.members.is_some(),
         }
     }
 

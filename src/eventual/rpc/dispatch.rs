@@ -23,6 +23,7 @@ use crate::{
         types::paxos::PaxosRequest,
     },
     runtime::{BoxFuture, Instant, Runtime},
+    status::eventual::VersionVector,
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, reply_budget,
         rpc::{self, AdminRequest, Rpc, StatusRequest, stopped_as_unavailable},
@@ -197,12 +198,11 @@ impl<R: Runtime> Eventual<R> {
             StatusRequest::SchemaSummary => {
                 rpc::SchemaSummary::reply(id, &self.divergence.schema_summary().await)
             }
-            StatusRequest::RecordDisk { author, past_operations } => {
+            StatusRequest::RecordDisk { author, .. } => {
                 // Respond before the caller times out, or it would count this node as unreachable.
                 let deadline = halfway_to::<R>(deadline);
-                let recorded =
-                    self.handshakes.handle_record_disk(author, &past_operations, deadline);
-                rpc::RecordDisk::reply(id, &recorded.await)
+                let recorded = self.handshakes.handle_record_disk(author, deadline);
+                rpc::RecordDisk::reply(id, &recorded.await.map(|()| VersionVector::new()))
             }
             StatusRequest::Status => {
                 reject("this node is in eventual mode: use `eventual_status` instead")

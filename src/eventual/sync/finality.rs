@@ -111,17 +111,13 @@ impl<R: Runtime> Finalizer<R> {
         self.ctx.finalized.notify_waiters();
     }
 
-    /// Adds the undelivered revocation notices of removed members and lost disks to this node's
+    /// Adds the undelivered revocation notices of removed members to this node's
     /// feed. Adds none until all peers have reported which notices their applications acknowledged,
     /// to avoid duplicates.
     async fn publish_adopted_notices(&self) -> Result<(), Error> {
         let mut pending_fsync = None;
         self.store.with_protocol(|protocol| {
             let Some(log) = self.store.log() else { return Ok(()) };
-            for lost in protocol.take_lost_disks() {
-                log.on_lost_disk(&lost, &protocol.members(), protocol.version_vector());
-            }
-
             if protocol.peers().is_synced_with_all() && !protocol.is_draining() {
                 log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();

@@ -125,7 +125,7 @@ impl<R: Runtime> SyncSender<R> {
             let result = self.replicate_once(node, peer, is_connected, &mut link).await;
 
             // Before the first write, also try through a relay. This peer may be the only one that
-            // knows that our disk is retired, or was rolled back.
+            // knows that our disk is the wrong one, or was rolled back.
             if std::mem::take(&mut is_first_attempt) && result.is_err() {
                 let has_route = self.relay.find_initial_route(replicator).await;
                 if has_route {
@@ -166,9 +166,9 @@ impl<R: Runtime> SyncSender<R> {
                 // merged.
                 Err(error) if error.code() == ErrorCode::TooLate => {
                     return self.ctx.halt(ErrorCode::TooLate.with_message(format!(
-                        "{}. Node {node} can never accept it. Move this node's data directory \
-                         aside, and start the node on an empty directory. To list the writes that \
-                         may be lost, run `sixbells unreplicated` on the old directory",
+                        "{}. Node {node} can never accept it. Run `sixbells members replace` with a \
+                         new ID and an empty directory. To list the writes that may be lost, \
+                         run `sixbells unreplicated` on the old directory",
                         error.to_coded().text
                     )));
                 }
@@ -217,7 +217,7 @@ impl<R: Runtime> SyncSender<R> {
             self.handshakes.handshake(node, peer).await?;
         }
 
-        // Send no data until every peer has had the chance to report that our disk is retired.
+        // Send no data until every peer has had the chance to refuse our disk.
         let may_send =
             is_connected && self.store.protocol().peers().awaiting_first_attempt().is_none();
         let has_route = || self.ctx.transport.relay_for(peer).is_some();

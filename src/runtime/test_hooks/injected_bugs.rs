@@ -115,8 +115,8 @@ pub enum Bug {
     /// An AppendEntries response also acknowledges later heartbeats, so a stale response confirms
     /// leadership.
     ReplyPassesForFresh,
-    /// In eventual mode, a member rejoins with a disk that the cluster has retired.
-    RetiredReturns,
+    /// In eventual mode, a member accepts any disk under a peer's ID.
+    OtherDiskAccepted,
     /// A checkpoint includes entries that the log has not fsynced.
     SaveAheadOfLog,
     /// The log is purged before the checkpoint that covers it is durable.

@@ -18,8 +18,8 @@ use sixbells::{
 };
 
 use crate::support::{
-    AnyNode, Hosts, IDS, MODES, PausedRuntime, addr, eventually, on_node, real_time, sleep_secs,
-    tar, with_retries,
+    AnyNode, Hosts, IDS, MODES, PausedRuntime, addr, eventually, on_node, real_time,
+    retry_until_accepted, sleep_secs, tar, with_retries,
 };
 
 /// Defines one build of a shop that sells seats. `sell` returns the price, or why it refuses.
@@ -199,6 +199,8 @@ impl Deployment {
         Ok(match self.mode {
             Mode::Strong => Member::Strong(builder.start_on(environment).await?.spoken_to_as()),
             Mode::Eventual => {
+                let peers = IDS.into_iter().chain([id]).map(|id| (id, addr(id)));
+                let builder = builder.peers(BTreeMap::from_iter(peers));
                 let node = builder.start_eventual_with::<PausedRuntime>(environment).await?;
                 Member::Eventual(node.spoken_to_as())
             }
@@ -238,17 +240,20 @@ impl Deployment {
         }
     }
 
-    /// Replaces a member with an empty node, which keeps the ID only in eventual mode.
+    /// Replaces a member with an empty node that has a new ID.
     async fn replace(&mut self, id: u64, build: Build) {
         self.stop(id, Stop::Graceful).await;
         self.hosts.storage.remove(&id);
-        let new_id = if self.mode == Mode::Strong { id + 3 } else { id };
+        let new_id = id + 3;
         self.start(new_id, build).await.unwrap();
         match &self.members[&1] {
             Member::Strong(node) => {
                 with_retries(async || node.replace(id, new_id, addr(new_id)).await).await;
             }
-            Member::Eventual(_) => sleep_secs(5).await,
+            Member::Eventual(node) => {
+                retry_until_accepted(async || node.replace(id, new_id, addr(new_id)).await).await;
+                sleep_secs(5).await;
+            }
         }
     }
 
@@ -438,12 +443,12 @@ async fn new_history_is_accepted_by_continuing_from_one_member() {
             builder = builder.recover([2, 3]);
         }
         let survivor = cluster.start_with(1, builder).await.unwrap();
-        for id in if mode == Mode::Strong { [4, 5] } else { [2, 3] } {
-            cluster.hosts.storage.remove(&id);
+        if let Member::Eventual(node) = &survivor {
+            retry_until_accepted(async || node.recover([2, 3]).await).await;
+        }
+        for id in [4, 5] {
             cluster.start(id, build::<edited::Shop>).await.unwrap();
-            if let Member::Strong(node) = &survivor {
-                with_retries(async || node.add(id, addr(id)).await).await;
-            }
+            on_node!(&survivor, node => with_retries(async || node.add(id, addr(id)).await).await);
         }
         cluster.members.insert(1, survivor);
         sleep_secs(5).await;

@@ -229,8 +229,7 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
 }
 
-/// Node 2 meets the restored node while it is still empty, and then copies the state from before the
-/// restore from node 3.
+/// Node 2 meets the restored node, and must not copy the state from before the restore from node 3.
 #[tokio::test(start_paused = true)]
 async fn restore_is_not_undone_through_a_wiped_node() {
     let dir = tempfile::tempdir().unwrap();
@@ -250,13 +249,13 @@ async fn restore_is_not_undone_through_a_wiped_node() {
     cluster.start_node(3).await;
     cluster.traffic.delays.lock().unwrap().insert((1, 2), Duration::from_millis(200));
     let restored = restore_node_1(&mut cluster, &file).await;
-    let have = |id| cluster.nodes[&id].status().have;
-    eventually("node 2 has the old state", || have(2) == have(3)).await;
+    eventually("node 3 refuses node 2", || cluster.nodes[&2].status().fault.is_some()).await;
+    assert!(cluster.nodes[&2].status().have.is_empty());
 
     cluster.restart_on(3, NodeStorage::default()).await;
-    TokioRuntime::sleep(Duration::from_secs(10)).await;
-    assert_eq!(restored.handle().read(()).await, Ok(99));
-    assert_eq!(restored.why().await.findings[0].cause, Cause::TwoClusters);
+    cluster.restart(2).await;
+    assert_eq!(cluster.pay(2, 1).await, Ok(98));
+    eventually("the restored node has the write", || restored.read_stable(&()) == Ok(98)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -375,18 +374,16 @@ async fn new_node_refuses_to_take_an_empty_backup() {
     let mut cluster = EventualCluster::start_paused().await;
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
-    for id in [1, 3] {
-        cluster.shut_down(id).await;
-    }
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.replace_member(3, 4).await;
+    cluster.shut_down(1).await;
+    cluster.start_node(4).await;
     let dir = tempfile::TempDir::new().unwrap();
     let path = dir.path().join("backup");
-    let error = cluster.nodes[&3].backup(&path).await.unwrap_err();
+    let error = cluster.nodes[&4].backup(&path).await.unwrap_err();
     assert!(error.to_string().contains("back up another member"), "{error}");
 
     cluster.start_node(1).await;
     cluster.converge().await;
-    let backup = cluster.nodes[&3].backup(&path).await.unwrap();
+    let backup = cluster.nodes[&4].backup(&path).await.unwrap();
     assert_eq!(backup.last.index, cluster.final_count(2));
 }

@@ -93,17 +93,16 @@ async fn acknowledged_writes_survive_crash_of_all_nodes() {
     assert_eq!(cluster.funds(3).await, 60);
 }
 
-/// A wiped node rejoins under its old ID as a new incarnation. It accepts no writes until it has
-/// caught up from its peers.
+/// A new node accepts no writes until it has caught up from its peers.
 #[tokio::test(start_paused = true)]
-async fn wiped_node_rejoins_and_catches_up() {
+async fn replacement_joins_and_catches_up() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     for id in IDS {
         cluster.pay(id, 10).await.unwrap();
     }
     cluster.converge().await;
-    cluster.restart_on(3, NodeStorage::default()).await;
-    assert_eq!(cluster.pay(3, 10).await, Ok(60));
+    cluster.replace(3, 4).await;
+    assert_eq!(cluster.pay(4, 10).await, Ok(60));
     cluster.assert_converges_to(60).await;
 }
 
@@ -210,7 +209,7 @@ async fn session_never_observes_unsynced_writes() {
 /// Entries that are final and replicated to all members are purged. A member that needs them later
 /// receives a snapshot.
 #[tokio::test(start_paused = true)]
-async fn log_is_purged_and_wiped_node_receives_snapshot() {
+async fn log_is_purged_and_new_node_receives_snapshot() {
     let config = Config { snapshot_entries: 50, snapshot_chunk_bytes: 64, ..Config::default() };
     let mut cluster = EventualCluster::start(config).await;
 
@@ -224,8 +223,8 @@ async fn log_is_purged_and_wiped_node_receives_snapshot() {
     eventually("every log is purged", purged).await;
     let funds = cluster.funds(1).await;
 
-    cluster.restart_on(3, NodeStorage::default()).await;
-    cluster.pay(3, 0).await.unwrap();
+    cluster.replace(3, 4).await;
+    cluster.pay(4, 0).await.unwrap();
     cluster.converge().await;
 
     cluster.shut_down(1).await;

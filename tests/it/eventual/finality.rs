@@ -2,7 +2,7 @@
 
 use sixbells::{Error, Settled, why::Cause};
 
-use crate::support::{EventualCluster, NodeStorage, eventually, sleep_secs};
+use crate::support::{EventualCluster, eventually, sleep_secs};
 
 /// Starts a cluster with a final balance of 90, in which node 1 can respond to its peers, but
 /// cannot call them. Its closed timestamps then reach them, but its writes do not.
@@ -25,10 +25,9 @@ async fn write_is_final_only_once_it_survives_the_loss_of_a_disk() {
     assert_eq!(receipt.settled().await, Ok(Settled::Final));
 
     drop(cluster.nodes.remove(&1));
-    cluster.storage.insert(1, NodeStorage::default());
-    cluster.start_node(1).await;
+    cluster.replace(1, 4).await;
     cluster.converge().await;
-    assert_eq!(cluster.nodes[&1].read_stable(&()), Ok(70));
+    assert_eq!(cluster.nodes[&4].read_stable(&()), Ok(70));
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,16 +49,14 @@ async fn new_node_serves_no_stable_read_until_it_has_heard_from_every_member() {
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
 
-    for id in [2, 3] {
-        cluster.shut_down(id).await;
-    }
-    cluster.storage.insert(2, NodeStorage::default());
-    cluster.start_node(2).await;
-    eventually("node 1 has responded", || cluster.nodes[&2].status().waits_for == Some(3)).await;
-    let error = cluster.nodes[&2].read_stable(&()).unwrap_err();
+    cluster.replace_member(2, 4).await;
+    cluster.shut_down(3).await;
+    cluster.start_node(4).await;
+    eventually("node 1 has responded", || cluster.nodes[&4].status().waits_for == Some(3)).await;
+    let error = cluster.nodes[&4].read_stable(&()).unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)) && error.is_retryable(), "{error}");
 
     cluster.start_node(3).await;
     cluster.converge().await;
-    assert_eq!(cluster.nodes[&2].read_stable(&()), Ok(90));
+    assert_eq!(cluster.nodes[&4].read_stable(&()), Ok(90));
 }

@@ -9,9 +9,7 @@ use sixbells::{
     storage::LogStore,
 };
 
-use crate::support::{
-    EventualCluster, NodeStorage, assert_refused_with, eventually, logging, sleep_secs,
-};
+use crate::support::{EventualCluster, assert_refused_with, eventually, logging, sleep_secs};
 
 /// Makes node 2 revoke `count` responses.
 async fn revoke(cluster: &EventualCluster, count: usize) {
@@ -132,22 +130,16 @@ async fn acknowledgements_share_a_log_entry_and_survive_a_restart() {
         cluster.network.heal();
         sleep_secs(3).await;
 
-        replace_disk(&mut cluster, 2).await;
+        cluster.replace(2, 4).await;
+        sleep_secs(3).await;
         assert_eq!(notices_of(&cluster, 1, 0).await.unwrap().len(), 1, "only the last is pending");
     }
 }
 
-/// Restarts a node on an empty disk, and waits until a later write is final.
-async fn replace_disk(cluster: &mut EventualCluster, id: u64) {
-    cluster.restart_on(id, NodeStorage::default()).await;
-    cluster.pay(id, 0).await.unwrap();
-    cluster.converge().await;
-    sleep_secs(3).await;
-}
-
-/// Revokes a write of `author`, replaces the disk of node 1, and then removes node 2 or replaces
-/// its disk. Returns the warnings about missing responses, all of which must follow the last step.
-async fn takeover_warnings(snapshot_entries: u64, author: u64, is_removed: bool) -> Vec<String> {
+/// Node 4 joins from a snapshot, and later becomes the successor of node 2.
+#[tokio::test(start_paused = true)]
+async fn takeover_warns_of_responses_that_a_snapshot_hid() {
+    let author = 2;
     let file = tempfile::NamedTempFile::new().unwrap();
     let log = logging::isolated(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()));
     let _log = tracing::dispatcher::set_default(&log);
@@ -158,7 +150,7 @@ async fn takeover_warnings(snapshot_entries: u64, author: u64, is_removed: bool)
     };
 
     let mut cluster =
-        EventualCluster::start(Config { snapshot_entries, ..Config::default() }).await;
+        EventualCluster::start(Config { snapshot_entries: 2, ..Config::default() }).await;
     cluster.pay(author, 0).await.unwrap();
     cluster.converge().await;
     cluster.isolate(author);
@@ -169,34 +161,11 @@ async fn takeover_warnings(snapshot_entries: u64, author: u64, is_removed: bool)
     cluster.converge().await;
     sleep_secs(3).await;
 
-    replace_disk(&mut cluster, 1).await;
-    assert_eq!(warnings(), [""; 0], "node 2 has all the responses of node 1");
-
-    if is_removed {
-        cluster.shut_down(2).await;
-        sleep_secs(1).await;
-        cluster.nodes[&3].remove(2).await.unwrap();
-        sleep_secs(3).await;
-    } else {
-        replace_disk(&mut cluster, 2).await;
+    for (lost, id) in [(1, 4), (3, 5), (2, 6)] {
+        assert_eq!(warnings(), [""; 0], "node 2 has all the responses");
+        cluster.replace(lost, id).await;
+        cluster.pay(id, 0).await.unwrap();
+        cluster.converge().await;
     }
-    warnings()
-}
-
-#[tokio::test(start_paused = true)]
-async fn takeover_warns_of_responses_that_a_snapshot_hid() {
-    for is_removed in [true, false] {
-        let warnings = takeover_warnings(2, 2, is_removed).await;
-        assert!(warnings.concat().contains("responses that node 2 gave"), "{warnings:?}");
-    }
-}
-
-/// Node 2 has taken over the notices of node 1's old disk, and they now pass back to node 1.
-#[tokio::test(start_paused = true)]
-async fn takeover_warns_of_responses_on_the_successors_lost_disk() {
-    for is_removed in [true, false] {
-        let warnings = takeover_warnings(50_000, 1, is_removed).await;
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].contains("responses that node 1 gave"), "{warnings:?}");
-    }
+    assert!(warnings().concat().contains("responses that node 2 gave"), "{:?}", warnings());
 }

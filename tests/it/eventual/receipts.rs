@@ -3,14 +3,12 @@
 use std::{assert_matches, time::Duration};
 
 use sixbells::{
-    ClientConfig, Config, ErrorCode, Mode, Settled,
+    ClientConfig, Config, Error, ErrorCode, Mode, Settled,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, LogStore},
 };
 
-use crate::support::{
-    EventualCluster, IDS, NodeStorage, assert_refused, assert_refused_with, eventually,
-};
+use crate::support::{EventualCluster, IDS, assert_refused_with, eventually};
 
 fn eventual_config() -> ClientConfig {
     ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() }
@@ -85,9 +83,9 @@ async fn receipts_survive_restarts() {
         cluster.converge().await;
     }
 
-    cluster.restart_on(3, NodeStorage::default()).await;
-    // The outcome is lost with the disk.
-    assert_refused(&cluster.nodes[&3].settled(payment).await.unwrap_err(), ErrorCode::NoLongerKept);
+    cluster.replace(3, 4).await;
+    // The new node has caught up from a snapshot, which has no outcomes.
+    assert_matches!(cluster.nodes[&4].settled(payment).await, Err(Error::Unavailable(_)));
 }
 
 /// Node 3 is rolled back to a copy in which a response is still tentative, after its peers have

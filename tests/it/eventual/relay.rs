@@ -208,7 +208,7 @@ async fn writes_become_final_in_a_one_way_ring() {
     let mut cluster = EventualCluster::start_paused().await;
     cluster.traffic.blocked.lock().unwrap().extend([(2, 1), (3, 2), (1, 3)]);
     pay_everywhere(&cluster).await;
-    cluster.restart_on(3, NodeStorage::default()).await;
+    cluster.restart(3).await;
     pay_everywhere(&cluster).await;
     cluster.assert_converges_to(94).await;
 }
@@ -303,63 +303,19 @@ async fn new_member_joins_through_one_neighbour() {
     assert_eq!(cluster.nodes[&4].read_stable(&()).unwrap(), 93);
 }
 
-/// A member that has seen a disk only through a relay must still retire it.
+/// A member that has seen a disk only through a relay must still have recorded it.
 #[tokio::test(start_paused = true)]
-async fn disk_that_was_replaced_behind_the_hub_cannot_return() {
+async fn spoke_refuses_an_empty_disk_of_another_spoke() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
-    let old_disk = cluster.restart_on(3, NodeStorage::default()).await;
-    pay_everywhere(&cluster).await;
-    for id in [2, 3] {
-        cluster.shut_down(id).await;
-    }
+    cluster.network.isolate("n4", &["n1"]);
+    cluster.replace(3, 4).await;
+    cluster.shut_down(2).await;
+
     cluster.network.heal();
-    cluster.storage.insert(3, old_disk);
-    cluster.start_node(3).await;
-    eventually("node 3 stops", || cluster.nodes[&3].status().fault.is_some()).await;
-    assert!(cluster.nodes[&3].stopped().await.contains("obsolete"));
-}
-
-/// Only the other spoke knows that the disk is retired, because the hub has a new disk too.
-#[tokio::test(start_paused = true)]
-async fn retired_disk_stops_before_it_accepts_a_write() {
-    let mut cluster = hub_and_spoke().await;
-    pay_everywhere(&cluster).await;
-    let mut old_disks = Vec::new();
-    for id in [3, 2] {
-        old_disks.push(cluster.restart_on(id, NodeStorage::default()).await);
-        pay_everywhere(&cluster).await;
-    }
-    cluster.shut_down(3).await;
-    cluster.storage.insert(3, old_disks.remove(0));
-    cluster.network.delay(Duration::from_millis(10));
-    cluster.start_node(3).await;
-    cluster.nodes[&3].handle().write(1).await.unwrap_err();
-    assert!(cluster.nodes[&3].stopped().await.contains("obsolete"));
-}
-
-/// The hub has a new disk, so it would accept a write that the other spoke must reject for ever.
-#[tokio::test(start_paused = true)]
-async fn retired_disk_that_drains_at_startup_sends_no_writes() {
-    let mut cluster = EventualCluster::start_paused().await;
-    pay_everywhere(&cluster).await;
-    cluster.isolate(3);
-    cluster.pay(3, 10).await.unwrap();
-    cluster.shut_down(3).await;
-    cluster.network.heal();
-    let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
-    cluster.start_node(3).await;
-    pay_everywhere(&cluster).await;
-    cluster.restart_on(2, NodeStorage::default()).await;
-    let have = |cluster: &EventualCluster, id: u64| cluster.nodes[&id].status().have;
-    eventually("the hub has caught up", || have(&cluster, 2) == have(&cluster, 1)).await;
-
-    cluster.shut_down(3).await;
-    cluster.storage.insert(3, retired_disk);
-    cluster.traffic.delays.lock().unwrap().insert((3, 1), Duration::from_millis(400));
-    cluster.start_node(3).await;
-    assert!(!cluster.nodes[&3].hand_over(Duration::from_secs(5)).await);
-    assert_eq!(have(&cluster, 2), have(&cluster, 1));
+    cluster.restart_on(4, NodeStorage::default()).await;
+    eventually("node 4 stops", || cluster.nodes[&4].status().fault.is_some()).await;
+    assert!(cluster.nodes[&4].stopped().await.contains("members replace"));
 }
 
 /// The first route is found before the first exchange with the slow hub has ended.

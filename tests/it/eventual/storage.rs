@@ -2,17 +2,22 @@
 
 use sixbells::{Config, storage::Disk, why::Cause};
 
-use crate::support::{EventualCluster, NodeStorage, eventually, sleep_secs};
+use crate::support::{EventualCluster, eventually, sleep_secs};
 
-/// Checks that node 3 raises a warning, and that node 1 diagnoses a full disk from it.
+/// Returns the warnings of the node with the highest ID.
+fn warnings(trio: &EventualCluster) -> Vec<String> {
+    trio.nodes.values().next_back().unwrap().status().warnings
+}
+
+/// Checks that the last node raises a warning, and that node 1 diagnoses a full disk from it.
 async fn assert_reported(trio: &EventualCluster, warning: &str) {
-    eventually(warning, || trio.nodes[&3].status().warnings.concat().contains(warning)).await;
+    eventually(warning, || warnings(trio).concat().contains(warning)).await;
     let why = trio.nodes[&1].why().await;
     assert!(why.findings.iter().any(|finding| finding.cause == Cause::FullDisk), "{why}");
 }
 
 async fn assert_resolved(trio: &EventualCluster) {
-    eventually("no warnings", || trio.nodes[&3].status().warnings.is_empty()).await;
+    eventually("no warnings", || warnings(trio).is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,9 +75,10 @@ async fn a_snapshot_that_does_not_fit_on_the_disk_is_reported() {
     gate.set_full(false);
     assert_resolved(&trio).await;
 
-    // On a new disk, the node needs a snapshot from a peer.
-    trio.isolate(3);
-    trio.restart_on(3, NodeStorage::default()).await;
+    // A new node needs a snapshot from a peer.
+    trio.replace_member(3, 4).await;
+    trio.network.isolate("n4", &["n1", "n2"]);
+    trio.start_node(4).await;
 
     gate.set_full(true);
     trio.network.heal();

@@ -13,7 +13,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    Cluster, Command, EventualCluster, Ledger, NodeStorage, TcpCluster, eventually, sleep_secs,
+    Cluster, Command, EventualCluster, Ledger, TcpCluster, eventually, sleep_secs,
     wait_for_finding, with_retries,
 };
 
@@ -117,10 +117,10 @@ async fn eventual_node_reports_and_rebuilds_corrupt_snapshot() {
     cluster.converge().await;
     sleep_secs(1).await;
     [1, 2].iter().for_each(|id| corrupt_snapshot(&cluster.storage[id].disk));
-    cluster.restart_on(3, NodeStorage::default()).await;
-    eventually("node 3 has caught up", || cluster.final_count(3) == cluster.final_count(1)).await;
-    assert_eq!(cluster.funds(3).await, 93);
-    assert!(causes(&cluster.nodes[&3].why().await).contains(&Cause::DamagedDisk));
+    cluster.replace(3, 4).await;
+    eventually("node 4 has caught up", || cluster.final_count(4) == cluster.final_count(1)).await;
+    assert_eq!(cluster.funds(4).await, 93);
+    assert!(causes(&cluster.nodes[&4].why().await).contains(&Cause::DamagedDisk));
 }
 
 /// Repeating an idempotency key is the intended use of `write_once_checked`.

@@ -11,7 +11,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sixbells::{Client, ClientConfig, Config, Error, EventualNode, Node, StateMachine};
 
-use crate::support::{Hosts, NodeStorage, PausedRuntime, Traffic, Wait, addr, eventually};
+use crate::support::{
+    Hosts, NodeStorage, PausedRuntime, Traffic, Wait, addr, eventually, retry_until_accepted,
+};
 
 /// An account that cannot be overdrawn.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -110,6 +112,22 @@ impl<S: StateMachine> EventualCluster<S> {
         previous
     }
 
+    /// Shuts `lost` down if it runs, and replaces it with node `id`, without starting that node.
+    pub(crate) async fn replace_member(&mut self, lost: u64, id: u64) {
+        if self.nodes.contains_key(&lost) {
+            self.shut_down(lost).await;
+        }
+        let via = self.nodes.values().next().unwrap();
+        retry_until_accepted(async || via.replace(lost, id, addr(id)).await).await;
+    }
+
+    /// Replaces `lost` with node `id`, and waits until that node has joined.
+    pub(crate) async fn replace(&mut self, lost: u64, id: u64) {
+        self.replace_member(lost, id).await;
+        self.start_node(id).await;
+        eventually("the new node joins", || self.nodes[&id].status().waits_for.is_none()).await;
+    }
+
     /// Returns a client with the network address `name`, which tries the nodes `ids` in order.
     pub(crate) fn client(&self, name: &str, config: ClientConfig, ids: &[u64]) -> Client<S> {
         self.connect(name, config, ids)
@@ -180,7 +198,7 @@ impl EventualCluster {
     /// Waits for convergence, and asserts that the balance is `funds` on every node.
     pub(crate) async fn assert_converges_to(&self, funds: u64) {
         self.converge().await;
-        for id in IDS {
+        for &id in self.nodes.keys() {
             assert_eq!(self.funds(id).await, funds, "node {id}");
         }
     }

@@ -414,8 +414,8 @@ bugs! { EVENTUAL Eventual:
         "a node whose disk was rolled back reuses operation IDs";
     "copy-unnoticed" Bug::Library(Lib::CopyUnnoticed), 10, &[3], &[Kind::CopiedDisk], high_load,
         "a duplicate node on a cloned disk goes undetected";
-    "retired-disk-rejoins" Bug::Library(Lib::RetiredReturns), 10, &[3], &[Kind::ReturningDisk], high_load,
-        "a member rejoins with a disk that its peers have retired";
+    "other-disk-accepted" Bug::Library(Lib::OtherDiskAccepted), 10, &[3], &[Kind::ReturningDisk], high_load,
+        "a member rejoins under its ID on an empty disk";
     "clock-trusted" Bug::Library(Lib::ClockTrusted), 10, &[3], &[Kind::WrongDate], high_load,
         "one fast wall clock advances the timestamps of all nodes";
     "finality-forgotten" Bug::Library(Lib::FinalityForgotten), 40, &[3],

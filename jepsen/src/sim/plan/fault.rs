@@ -120,7 +120,7 @@ pub enum Fault {
     OlderDisk(FaultTarget),
     /// Starts a clone of a node's disk on another host.
     CopiedDisk(FaultTarget),
-    /// Restarts a node on an empty disk, and then on its old disk again.
+    /// Restarts a node on an empty disk, which must be refused, and then gives it its own disk back.
     ReturningDisk(FaultTarget),
     /// Isolates a node. Each side then tries to remove a member of the other side.
     RemoveBoth(FaultTarget),

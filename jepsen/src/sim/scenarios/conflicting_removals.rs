@@ -2,7 +2,7 @@
 //!
 //! Starting from a converged cluster, one node is isolated. It tries to remove a peer, and the
 //! majority removes it. As `docs/eventual.md` guarantees, the minority's removal must fail, and the
-//! node must stop when it learns of its own removal. It is then added back with an empty disk.
+//! node must stop when it learns of its own removal. A new node then takes its place.
 //!
 //! The node receives no writes while it is isolated, so none can be lost.
 
@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use sixbells::{Error, StateMachine, runtime::AsyncRuntime};
 
-use super::disk_swap::{isolate, restart_with_disk, wait_for_convergence};
+use super::disk_swap::{isolate, wait_for_convergence};
 use crate::sim::{
     Host, SimRuntime,
     cluster::{Cluster, process::RunningNode},
@@ -56,19 +56,21 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a removed node is still running", stopped).await?;
 
-    rejoin_with_empty_disk(cluster, node, other).await?;
+    cluster.retire(node);
+    add_new_node(cluster, other).await?;
     world::reach("fault: remove-both");
     wait_for_convergence(cluster).await
 }
 
-/// Adds the removed `node` back through `other`, and starts it on an empty disk.
-pub(crate) async fn rejoin_with_empty_disk<S: StateMachine>(
+/// Adds a node with an unused ID through `other`, and starts it.
+pub(crate) async fn add_new_node<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
-    node: Host,
     other: Host,
 ) -> Result<(), String> {
+    let node = cluster.provision_next();
+    cluster.set_peers(node, Some(cluster.active_nodes()));
     let address = cluster.address_of(node);
-    eventually("a removed node has not been added back", async || {
+    eventually("a new node has not been added", async || {
         let address = address.clone();
         let added = cluster.ask_any(other, move |running| async move {
             match running {
@@ -79,7 +81,7 @@ pub(crate) async fn rejoin_with_empty_disk<S: StateMachine>(
         added.await.filter(|added| *added)
     })
     .await?;
-    restart_with_disk(cluster, node, cluster.new_disk(node)).await;
+    cluster.start(node).await;
     *cluster.lost_node() = None;
     Ok(())
 }

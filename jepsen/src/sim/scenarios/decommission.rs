@@ -1,7 +1,7 @@
 //! Eventual-mode scenario in which a partitioned node leaves the cluster.
 //!
 //! Starting from a converged cluster, one node is isolated while both sides accept writes. The node
-//! is decommissioned when the partition heals, and is then added back with an empty disk.
+//! is decommissioned when the partition heals, and a new node then takes its place.
 //!
 //! [`RevocationNotices`] collects the revocation notices. The checks at the end of the run decide
 //! which responses needed a notice, and verify that no write was lost.
@@ -15,7 +15,7 @@ use std::{
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use super::{
-    conflicting_removals::{pick_target_and_peer, rejoin_with_empty_disk, request_removal},
+    conflicting_removals::{add_new_node, pick_target_and_peer, request_removal},
     disk_swap::{isolate, wait_for_convergence},
 };
 use crate::{
@@ -131,19 +131,9 @@ pub(crate) async fn decommission<S: StateMachine>(
     let try_remove = async || request_removal(cluster, other, node).await.ok()?.ok();
     eventually("a decommissioned node has not been removed", try_remove).await?;
 
-    rejoin_after_convergence(cluster, node, other).await?;
+    wait_for_convergence(cluster).await?;
+    add_new_node(cluster, other).await?;
+    wait_for_convergence(cluster).await?;
     world::reach("fault: close");
     Ok(())
-}
-
-/// Waits until the remaining members have finalized all operations, and then adds `node` back.
-async fn rejoin_after_convergence<S: StateMachine>(
-    cluster: &Arc<Cluster<S>>,
-    node: Host,
-    other: Host,
-) -> Result<(), String> {
-    wait_for_convergence(cluster).await?;
-    rejoin_with_empty_disk(cluster, node, other).await?;
-    cluster.reinstate(node);
-    wait_for_convergence(cluster).await
 }

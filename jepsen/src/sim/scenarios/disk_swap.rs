@@ -1,7 +1,7 @@
 //! Eventual-mode scenarios in which an operator mishandles a data directory.
 //!
 //! Starting from a converged cluster, the operator rolls a disk back to an older copy, starts a
-//! clone on another host, or reattaches a disk that has been replaced. Each scenario checks that
+//! clone on another host, or starts a member on an empty disk. Each scenario checks that
 //! the nodes react as `docs/eventual.md` describes.
 //!
 //! No scenario loses writes: whatever an isolated node accepts on such a disk eventually reaches
@@ -89,28 +89,32 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         }
         Fault::CopiedDisk(_) => check_clone_stops(cluster, node, copy).await?,
         _ => {
-            restart_with_disk(cluster, node, cluster.new_disk(node)).await;
+            check_empty_disk_is_refused(cluster, node).await?;
             wait_for_write_via(suite, clients, &[node]).await?;
-            wait_for_convergence(cluster).await?;
-
-            let new_disk = cluster.disk(node).unwrap_or(disk);
-            // The node is expected to stop itself.
-            cluster.lose(node);
-            restart_with_disk(cluster, node, copy).await;
-            let stopped = async || (!cluster.is_up(node)).then_some(());
-            let stopped =
-                eventually("a node that was restarted on a retired disk is still running", stopped)
-                    .await;
-
-            restart_with_disk(cluster, node, new_disk).await;
-            *cluster.lost_node() = None;
-            stopped?;
         }
     }
 
     wait_for_convergence(cluster).await?;
     world::reach(fault.kind().reached());
     Ok(())
+}
+
+/// Restarts `node` on an empty disk, checks that it stops, and gives it its own disk back.
+pub(crate) async fn check_empty_disk_is_refused<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    node: Host,
+) -> Result<(), String> {
+    let Some(disk) = cluster.disk(node) else { return Ok(()) };
+    // The node is expected to stop itself.
+    cluster.lose(node);
+    restart_with_disk(cluster, node, cluster.new_disk(node)).await;
+    let stopped = async || (!cluster.is_up(node)).then_some(());
+    let stopped =
+        eventually("a member that was restarted on an empty disk is still running", stopped).await;
+
+    restart_with_disk(cluster, node, disk).await;
+    *cluster.lost_node() = None;
+    stopped
 }
 
 /// Waits until all replicas have the same operations and all of them are final.

@@ -1,7 +1,7 @@
 //! Eventual-mode scenario: the members form a connected graph, but some links are missing.
 //!
 //! It checks that every write becomes final on every member while the links stay down, including
-//! after a crash, after a member was isolated, and after a member has joined on an empty disk. It
+//! after a crash, after a member was isolated, and after its empty disk was refused. It
 //! also checks that each status names exactly the members that the node cannot reach.
 //!
 //! The links stay down during the safety phase, unless one of its faults mends them. The scenario
@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use sixbells::{Mode, StateMachine};
 
-use super::disk_swap::{isolate, restart_with_disk, wait_for_convergence};
+use super::disk_swap::{check_empty_disk_is_refused, isolate, wait_for_convergence};
 use crate::{
     generator::Suite,
     nemesis::Link,
@@ -48,7 +48,7 @@ pub(crate) struct PartialNetwork {
     topology: Topology,
     /// How far to rotate the list of nodes.
     rotation: usize,
-    /// The position in that list of the node that crashes, and later loses its disk.
+    /// The position in that list of the node that crashes, and later starts on an empty disk.
     victim: usize,
 }
 
@@ -128,9 +128,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     cluster.start(victim).await;
     check_finality(cluster, suite, clients, "after a crash").await?;
 
-    // The new disk lacks the earlier responses, so it could not take over their notices later.
-    clients.notices.collect(cluster, &nodes).await;
-    restart_with_disk(cluster, victim, cluster.new_disk(victim)).await;
+    check_empty_disk_is_refused(cluster, victim).await?;
     check_finality(cluster, suite, clients, "after a member started on an empty disk").await?;
     world::reach("scenario: partial-network");
     Ok(())

@@ -126,67 +126,17 @@ fn missing_or_evicted_response_is_unknown() {
     );
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Loss {
-    Disk(u64),
-    Member(u64),
-}
-
-/// Returns how many times node `node_id` takes over a notice of `issuer`, in a cluster of four.
-fn takeovers(node_id: u64, issuer: u64, losses: &[Loss]) -> usize {
-    let mut outbox = RevocationOutbox::new(node_id);
-    record(&mut outbox, vec![revoked_response(issuer, 1, 7, false)]);
-    let mut members = vec![1, 2, 3, 4];
-    let known = members.iter().map(|node| (author(*node), 9)).collect();
-    let mut count = 0;
-    for loss in losses {
-        let before = members.clone();
-        match *loss {
-            Loss::Disk(node) => {
-                let members: BTreeSet<u64> = before.into_iter().collect();
-                let lost = LostDisk { node, authors: vec![author(node)], members: members.clone() };
-                outbox.on_lost_disk(&lost, &members, &known);
-            }
-            Loss::Member(node) => {
-                members.retain(|member| *member != node);
-                change_members(&mut outbox, &before, &members);
-            }
-        }
-        count += outbox.claim_adopted_notices().len();
-    }
-    count
-}
-
 #[test]
-fn notices_pass_on_when_their_successor_is_lost_too() {
-    for first in [Loss::Disk(4), Loss::Member(4)] {
-        assert_eq!(takeovers(2, 4, &[first]), 0, "{first:?}");
-        for second in [Loss::Disk(1), Loss::Member(1)] {
-            let counts = [2, 3].map(|node_id| takeovers(node_id, 4, &[first, second]));
-            assert_eq!(counts, [1, 0], "{first:?}, {second:?}");
-        }
-    }
-}
-
-/// Node 2 took over from the removed node 4 before node 1 joined.
-#[test]
-fn notices_stay_with_a_running_successor() {
-    for (node, expected) in [(3, vec![]), (2, vec![(4, 1)])] {
-        let mut outbox = RevocationOutbox::new(1);
+fn notices_pass_on_when_their_successor_is_removed_too() {
+    for (node_id, expected) in [(2, vec![(4, 1)]), (3, vec![])] {
+        let mut outbox = RevocationOutbox::new(node_id);
         record(&mut outbox, vec![revoked_response(4, 1, 7, false)]);
-        let lost = LostDisk { node, authors: vec![author(node)], members: [1, 2, 3].into() };
-        outbox.on_lost_disk(&lost, &lost.members, &[(author(4), 1)].into());
-        assert_eq!(operation_ids(outbox.claim_adopted_notices()), expected, "node {node}");
-    }
-}
+        let known = [(author(4), 1)].into();
 
-/// Node 2 handles the lost disk only once it has synced with every member, so after the removal.
-#[test]
-fn new_disk_keeps_the_notices_of_a_member_that_was_removed_later() {
-    let mut outbox = RevocationOutbox::new(2);
-    record(&mut outbox, vec![revoked_response(4, 1, 7, false)]);
-    let lost = LostDisk { node: 1, authors: vec![author(1)], members: [1, 2, 3, 4].into() };
-    change_members(&mut outbox, &[1, 2, 3, 4], &[1, 2, 3]);
-    outbox.on_lost_disk(&lost, &[1, 2, 3].into(), &[(author(4), 1)].into());
-    assert_eq!(outbox.claim_adopted_notices(), []);
+        outbox.on_membership_change(&[1, 2, 3, 4].into(), &[1, 2, 3].into(), &known);
+        assert_eq!(outbox.claim_adopted_notices(), []);
+
+        outbox.on_membership_change(&[1, 2, 3].into(), &[2, 3].into(), &known);
+        assert_eq!(operation_ids(outbox.claim_adopted_notices()), expected, "node {node_id}");
+    }
 }

@@ -686,84 +686,50 @@ fn rolled_back_disk_reports_lost_operations() {
     }
 }
 
-/// Node 2's old disk briefly returns after being replaced. Accepting it would retire the new disk
-/// too.
-#[test]
-fn retired_disk_cannot_retire_its_replacement() {
-    let [mut one, mut two] = nodes::<2>(10);
-    let handshake = |disk| PeerHandshake {
-        author: ReplicaId { node: 2, incarnation: disk },
-        disk_id: disk,
-        app_version: Some(0),
-        has_cluster_id: true,
-        op_counts: Vec::new(),
-        version_vector: [].into(),
-    };
-    let mut write_and_finalize = |one: &mut ProtocolState, ms| {
-        accept(one, NOW + ms).unwrap();
-        replicate(one, &mut two);
-        one.next_digest(NOW + ms + 9);
-        deliver_digest(one, two.next_digest(NOW + ms + 9));
-        assert_eq!(one.tentative().len(), 0, "all is final");
-    };
-    one.on_handshake(2, handshake(21)).unwrap();
-    write_and_finalize(&mut one, 10);
-    one.on_handshake(2, handshake(22)).unwrap();
-    write_and_finalize(&mut one, 20);
-    assert!(one.is_retired(21));
-    assert!(one.on_handshake(2, handshake(21)).is_err());
-    write_and_finalize(&mut one, 30);
-    assert!(!one.is_retired(22));
+/// Returns the handshake response of node 2 on the disk `disk_id`.
+fn handshake_on_disk(disk_id: u64) -> PeerHandshake {
+    let peer = new_node(ReplicaId { node: 2, incarnation: disk_id << 50 }, 2, 100);
+    PeerHandshake { disk_id, ..handshake_of(&peer) }
 }
 
-/// The old process may still be connected, and the new disk's promises would not cover its writes.
-#[test]
-fn old_disk_is_refused_once_its_replacement_asks_to_join() {
-    let [mut local, mut old] = nodes(100);
-    let late = [accept(&mut old, NOW).unwrap()];
-    let digest = old.next_digest(NOW);
-
-    let new = new_node(ReplicaId { node: 2, incarnation: 1 << 60 }, 2, 100);
-    local.on_handshake(2, PeerHandshake { disk_id: 22, ..handshake_of(&new) }).unwrap();
-    assert_eq!(local.check_sync_sender(&digest, &late), Ok(()));
-
-    assert_eq!(local.on_record_disk_request(new.author(), &[].into()), Ok(22));
-    assert!(local.check_sync_sender(&digest, &late).is_err());
-}
-
-/// Lets node 2 join `local` as `incarnation`. Returns the authors that `local` then considers lost.
-fn authors_lost_when_peer_joins(local: &mut ProtocolState, incarnation: u64) -> Vec<ReplicaId> {
-    let peer = new_node(ReplicaId { node: 2, incarnation }, 2, 100);
-    local.on_handshake(2, handshake_of(&peer)).unwrap();
-    local.on_record_disk_request(peer.author(), &[].into()).unwrap();
-    local.take_lost_disks().into_iter().flat_map(|disk| disk.authors).collect()
-}
-
-/// In a cluster that an early build founded, a disk may have joined without being recorded.
-#[test]
-fn unrecorded_disk_is_known_to_be_lost_from_its_digests() {
-    for (incarnation, is_new_disk) in [(2, false), (1 << 60, true)] {
-        let [mut local, mut old] = nodes(100);
-        accept(&mut old, NOW).unwrap();
-        replicate(&mut old, &mut local);
-
-        let expected = if is_new_disk { vec![old.author()] } else { Vec::new() };
-        assert_eq!(authors_lost_when_peer_joins(&mut local, incarnation), expected);
+/// Lets node 2 ask to join on the disk `disk_id`, and makes any record durable.
+fn join_on_disk(local: &mut ProtocolState, disk_id: u64) -> Result<(), Error> {
+    let handshake = handshake_on_disk(disk_id);
+    let author = handshake.author;
+    local.on_handshake(2, handshake)?;
+    assert_eq!(local.on_record_disk_request(author), Ok(disk_id));
+    if let Some(record) = local.next_finality() {
+        local.finalize(record);
     }
+    Ok(())
 }
 
-/// A restart forgets the digests, so only the operations are left as evidence.
 #[test]
-fn unrecorded_disk_is_known_to_be_lost_from_its_operations_after_a_restart() {
-    for (incarnation, is_new_disk) in [(2, false), (1 << 60, true)] {
-        let [_, mut old] = nodes(100);
-        let mut restarted = new_node(ReplicaId { node: 1, incarnation: 2 }, 2, 100);
-        restarted.previous_incarnation = 1;
-        restarted.receive(vec![accept(&mut old, NOW).unwrap()]).unwrap();
+fn id_belongs_to_the_first_disk_that_asks_to_join() {
+    let [mut local, _] = nodes(100);
+    local.on_handshake(2, handshake_on_disk(20)).unwrap();
+    assert_eq!(local.next_finality(), None, "a handshake alone is not recorded");
 
-        let expected = if is_new_disk { vec![old.author()] } else { Vec::new() };
-        assert_eq!(authors_lost_when_peer_joins(&mut restarted, incarnation), expected);
-    }
+    join_on_disk(&mut local, 21).unwrap();
+    assert_eq!(join_on_disk(&mut local, 22).unwrap_err().code(), crate::ErrorCode::OtherDisk);
+    assert_eq!(local.recorded_disk(2), Some(21));
+    local.on_handshake(2, handshake_on_disk(21)).unwrap();
+}
+
+/// Such a build listed a retired disk until its notices had a successor.
+#[test]
+fn disk_that_an_earlier_build_has_retired_stays_refused_and_is_no_record() {
+    let [mut local, _] = nodes(100);
+    local.finalize(crate::eventual::log::FinalityRecord {
+        final_up_to: HlcTimestamp(0),
+        disk_ids: [(2, 21)].into(),
+        retired_disk_ids: [21].into(),
+    });
+
+    assert!(join_on_disk(&mut local, 21).is_err());
+    join_on_disk(&mut local, 22).unwrap();
+    assert_eq!(local.recorded_disk(2), Some(22));
+    assert!(local.refuses_disk(2, 21));
 }
 
 /// The long replay after a partition must not block local writes.

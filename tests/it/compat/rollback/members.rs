@@ -16,7 +16,9 @@ use sixbells::{
 };
 
 use super::{builds::base, changes::Writes};
-use crate::support::{AnyNode, Hosts, PausedRuntime, addr, on_node, sleep_secs};
+use crate::support::{
+    AnyNode, Hosts, PausedRuntime, addr, on_node, retry_until_accepted, sleep_secs,
+};
 
 pub(super) type Facts = BTreeSet<String>;
 
@@ -47,7 +49,8 @@ pub(super) use build;
 /// The settings of one start of a node.
 pub(super) struct Launch {
     id: u64,
-    size: u64,
+    /// The node ID at each position. In strong mode, the replicas choose their own.
+    node_ids: BTreeMap<u64, u64>,
     build: Build,
     mode: Mode,
     config: Config,
@@ -58,14 +61,15 @@ pub(super) struct Launch {
 pub(super) fn start<S: StateMachine>(
     launch: Launch,
 ) -> LocalBoxFuture<'static, Result<Member, StartError>> {
-    let Launch { id, size, build, mode, config, environment, backup } = launch;
+    let Launch { id, node_ids, build, mode, config, environment, backup } = launch;
     let executable = crc32fast::hash(build.name.as_bytes()).into();
 
     let mut builder = match mode {
-        Mode::Strong => Node::<S>::replica((1..=size).map(addr))
+        Mode::Strong => Node::<S>::replica(node_ids.keys().copied().map(addr))
             .advertise(addr(id))
             .heal_interval(Duration::ZERO),
-        Mode::Eventual => Node::<S>::builder(id).peers((1..=size).map(|id| (id, addr(id)))),
+        Mode::Eventual => Node::<S>::builder(node_ids[&id])
+            .peers(node_ids.iter().map(|(position, node)| (*node, addr(*position)))),
     };
     if let Some(backup) = backup {
         builder = builder.restore(backup);
@@ -148,6 +152,8 @@ pub(super) struct Members {
     pub(super) acknowledged: Facts,
     /// Why nodes have refused to start or to serve.
     pub(super) refusals: Vec<String>,
+    /// In eventual mode, the new node ID of each position that was wiped.
+    replacements: BTreeMap<u64, u64>,
     real_disks: Option<tempfile::TempDir>,
     last_id: u32,
 }
@@ -170,6 +176,7 @@ impl Members {
             backup: None,
             acknowledged: Facts::new(),
             refusals: Vec::new(),
+            replacements: BTreeMap::new(),
             real_disks: None,
             last_id: 0,
         }
@@ -192,7 +199,24 @@ impl Members {
         member.node.shutdown().await;
     }
 
+    fn node_id(&self, position: u64) -> u64 {
+        self.replacements.get(&position).copied().unwrap_or(position)
+    }
+
+    /// Discards a member's data. In eventual mode, the position also gets a new node ID.
     pub(super) async fn wipe(&mut self, id: u64) {
+        self.discard(id).await;
+
+        let via = self.running.values().find(|member| member.is_ready());
+        if let Some(AnyNode::Eventual(via)) = via.map(|member| &member.node) {
+            let lost = self.node_id(id);
+            let new = self.replacements.values().copied().fold(self.size, u64::max) + 1;
+            retry_until_accepted(async || via.replace(lost, new, addr(id)).await).await;
+            self.replacements.insert(id, new);
+        }
+    }
+
+    async fn discard(&mut self, id: u64) {
         self.stop(id).await;
         self.hosts.storage.remove(&id);
         if let Some(dir) = &self.real_disks {
@@ -203,8 +227,9 @@ impl Members {
     /// Discards all nodes and their network.
     pub(super) async fn wipe_all(&mut self) {
         for id in self.ids() {
-            self.wipe(id).await;
+            self.discard(id).await;
         }
+        self.replacements.clear();
         self.hosts.network = MemoryNetwork::default();
     }
 
@@ -235,7 +260,8 @@ impl Members {
 
         let environment = self.hosts.environment(id);
         let backup = self.backup.clone();
-        Launch { id, size: self.size, build, mode: self.mode, config, environment, backup }
+        let node_ids = self.ids().into_iter().map(|id| (id, self.node_id(id))).collect();
+        Launch { id, node_ids, build, mode: self.mode, config, environment, backup }
     }
 
     /// Restarts these members together. Returns whether all of them then serve.
