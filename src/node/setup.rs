@@ -432,7 +432,9 @@ impl NodeSetup {
         let config = Arc::new(self.config);
         let peers = self.peers;
         let network = transport.clone();
-        let startup = eventual::Startup { machine, identity, config, peers, log, disk };
+        let may_bootstrap = self.may_bootstrap.unwrap_or(self.is_local);
+        let startup =
+            eventual::Startup { machine, identity, config, peers, may_bootstrap, log, disk };
         let eventual = Eventual::<R>::open(startup, self.replay, network).await?;
 
         let listening = async {

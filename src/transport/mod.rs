@@ -26,6 +26,7 @@ pub(crate) mod audit;
 pub(crate) mod encryption;
 mod handshake_info;
 mod header;
+pub(crate) mod init;
 pub(crate) mod loopback;
 pub mod memory;
 pub(crate) mod peer_versions;

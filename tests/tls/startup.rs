@@ -84,7 +84,12 @@ async fn empty_nodes_on_a_network_bootstrap_only_if_told_to() {
 #[tokio::test]
 async fn eventual_node_with_plaintext_allowed_forms_and_is_reported() {
     let cluster = TcpCluster::<Ledger>::new(1);
-    let node = on_all_interfaces(&cluster, 1).allow_plaintext(true).start_eventual().await.unwrap();
+    let node = on_all_interfaces(&cluster, 1)
+        .allow_plaintext(true)
+        .bootstrap(true)
+        .start_eventual()
+        .await
+        .unwrap();
     with_retries(async || node.handle().write(Command::Add(1, 1)).await).await;
 
     let unmet = node.why().await.with_production_checks().to_string();

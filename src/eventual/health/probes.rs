@@ -40,8 +40,10 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn readiness(&self) -> Health {
         let EventualStatus { waits_for, outdated, waits: blocked_on, tentative, .. } =
             self.status();
-        let write_rejection =
-            waits_for.map(|node| format!("rejecting writes until first contact with node {node}"));
+        let init_warning = self.store.protocol().init_warning().map(str::to_owned);
+        let write_rejection = init_warning.or_else(|| {
+            waits_for.map(|node| format!("rejecting writes until first contact with node {node}"))
+        });
         let (fence_message, is_draining) = {
             let protocol = self.store.protocol();
             (protocol.write_fence().map(|fence| fence.text), protocol.is_draining())

@@ -141,12 +141,14 @@ impl<R: Runtime> HealthReporter<R> {
             .collect();
         let membership_warnings = membership_warnings.chain(denied).collect::<Vec<_>>();
         let backlog_warning = self.store.protocol().backlog_warning();
+        let init_warning = self.store.protocol().init_warning();
         // `warnings` returns the transport's warnings with their error codes.
         let warnings = self
             .health
             .warnings()
             .chain(self.ctx.transport.warnings())
             .chain(membership_warnings)
+            .chain(init_warning.map(|text| ErrorCode::Misconfigured.with_message(text)))
             .chain(backlog_warning);
         let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();
         let snapshot_release = self.store.snapshot_version();

@@ -72,7 +72,8 @@ impl ProtocolState {
             ))
         });
         let reading = self.clock.peek(self.hlc_physical_ms(wall_ms));
-        self.initial_sync_error()
+        self.init_error()
+            .or_else(|| self.initial_sync_error())
             .or(untried)
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
@@ -116,7 +117,7 @@ impl ProtocolState {
                 "this node is new and has not caught up with another member yet".into(),
             )
         });
-        not_caught_up.or_else(|| self.upgrade_required_error())
+        self.init_error().or(not_caught_up).or_else(|| self.upgrade_required_error())
     }
 
     /// Returns an error if a proposal must be rejected instead of delayed.

@@ -32,6 +32,7 @@ mod accept;
 mod arrival_log;
 pub(super) mod backlog;
 pub(super) mod batch;
+mod bootstrap;
 mod clock_skew;
 mod finality;
 pub(super) mod history_summary;
@@ -47,7 +48,7 @@ pub(super) mod tentative_log;
 mod tests;
 mod time;
 
-pub(crate) use self::peer_tracking::PeerHandshake;
+pub(crate) use self::{bootstrap::BootstrapPermit, peer_tracking::PeerHandshake};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -191,6 +192,7 @@ pub(crate) struct ProtocolState {
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: PeerTable,
     skew: ClockSkew,
+    bootstrap_permit: BootstrapPermit,
 }
 
 impl ProtocolState {
@@ -392,6 +394,7 @@ impl ProtocolState {
     /// or much too high. A ceiling that is too high is lowered immediately.
     pub(crate) fn next_ceiling(&mut self, wall_ms: u64, ahead_ms: u64) -> Option<HlcTimestamp> {
         if self.is_draining
+            || self.awaits_init()
             || self.peer_pending_initial_sync().or(self.peers.awaiting_first_attempt()).is_some()
         {
             return None;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    OperationSource, ProtocolConfig, ProtocolError, ProtocolState,
+    BootstrapPermit, OperationSource, ProtocolConfig, ProtocolError, ProtocolState,
     arrival_log::ArrivalLog,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
@@ -114,6 +114,7 @@ impl ProtocolState {
             reported_op_counts: BTreeMap::new(),
             skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
             peers: PeerTable::new(others),
+            bootstrap_permit: BootstrapPermit::AnyDisks,
         }
     }
 

@@ -31,8 +31,15 @@ pub(super) async fn start_with<S: StateMachine<Command = u64>>(
     let log = Arc::new(MemoryLog::new());
     let disk = Arc::new(MemoryDisk::default());
     identity.write(&*disk).unwrap();
-    let startup =
-        Startup { machine: TypedMachine::<S>::VTABLE, identity, config, peers, log, disk };
+    let startup = Startup {
+        machine: TypedMachine::<S>::VTABLE,
+        identity,
+        config,
+        peers,
+        may_bootstrap: true,
+        log,
+        disk,
+    };
     let eventual = Eventual::open(startup, ReplayOptions::default(), transport).await.unwrap();
     eventual.start_tasks("a:1".into());
     // This write waits for the first timestamp ceiling to become durable.

@@ -145,6 +145,16 @@ impl<R: Runtime> Eventual<R> {
                 let chunk = Box::pin(self.backups.backup_chunk(backup_id, offset)).await;
                 rpc::Backup::reply(id, &chunk)
             }
+            EventualRequest::Admin(AdminRequest::PrepareInit) => {
+                let disks = Box::pin(self.init.handle_prepare_init()).await;
+                rpc::PrepareInit::reply(id, &disks.map_err(stopped_as_unavailable))
+            }
+            EventualRequest::Admin(AdminRequest::Init { disks }) => {
+                rpc::Init::reply(id, &Box::pin(self.init.handle_init(disks)).await)
+            }
+            EventualRequest::Admin(AdminRequest::PermitBootstrap { disks }) => {
+                rpc::PermitBootstrap::reply(id, &self.init.handle_permit(disks))
+            }
             EventualRequest::Admin(op) => {
                 rpc::AdminOp::reply(id, &Box::pin(self.handle_admin_op(op)).await)
             }

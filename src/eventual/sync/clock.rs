@@ -98,6 +98,13 @@ impl<R: Runtime> ClockDriver<R> {
 
     /// Persists a new ceiling, then lets writes use it.
     async fn save_ceiling(&self, ceiling: HlcTimestamp) -> std::io::Result<()> {
+        // A node that awaited init has not logged its membership yet.
+        let is_joining = self.store.protocol().is_joining();
+        if is_joining && let Some(log) = self.store.log() {
+            let members = self.ctx.membership().members.clone();
+            log.save_founders(members);
+        }
+
         // This runs twice a second, so it detects a hung disk even when there are no writes.
         self.health.on_fsync_started();
         let saved =

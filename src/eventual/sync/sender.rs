@@ -307,6 +307,7 @@ impl<R: Runtime> SyncSender<R> {
             self.clear_exclusion(protocol);
             if let Some(members) = members
                 && protocol.peers().awaiting_first_response().is_none()
+                && !protocol.awaits_init()
                 && let Some(log) = self.store.log()
             {
                 log.save_founders(members);

@@ -1,12 +1,8 @@
 //! `sixbells init`: an operator's permission to form one empty cluster.
 //!
 //! Founders that have all lost their volumes look like founders on their first start. Unless they
-//! were started with `bootstrap(true)`, they wait until an operator tells the two apart:
-//!
-//! 1. The client asks any founder for the [`FounderDisks`]. The founder returns them only if all
-//!    founders respond, and none knows of a cluster or has a backup.
-//! 2. The client sends these disks back. The founder repeats the check, gives every founder a
-//!    *permit* for these disks, and waits until the cluster has formed.
+//! were started with `bootstrap(true)`, they wait until an operator tells the two apart, in the
+//! steps of [`init`].
 //!
 //! # Why this is safe
 //!
@@ -25,8 +21,6 @@
 //! An `init` that fails after its first permit reports an unknown outcome: the disks that the
 //! operator saw empty may still form their cluster.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 
 use super::{Bootstrap, failure_reason, rules::Poll};
@@ -35,20 +29,14 @@ use crate::{
     runtime::{Instant, Runtime},
     strong::shared::POLL_INTERVAL,
     transport::{
-        Lane, Peer,
-        rpc::{self, FounderDisks, Rpc},
+        init::{self, FORMATION_TIMEOUT, FOUNDERS_TIMEOUT, cluster_exists, unfinished},
+        rpc::{self, FounderDisks},
     },
     types::{
         affiliation::Attempt,
         ids::{DiskId, NodeId},
     },
 };
-
-/// How long `init` waits for founders that may still be starting.
-const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long `init` waits for the cluster to form, once every founder has a permit.
-const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl<R: Runtime> Bootstrap<R> {
     /// Returns the founders' disks, if they may form an empty cluster. Changes nothing.
@@ -64,18 +52,12 @@ impl<R: Runtime> Bootstrap<R> {
 
     /// Lets the founders form a cluster on `disks`, and waits until they have.
     pub(crate) async fn handle_init(&self, disks: FounderDisks) -> Result<(), Error> {
-        if self.find_empty_disks().await? != disks {
-            return Err(Error::invalid(
-                "a founder has restarted on another data directory since `sixbells init` began. \
-                 Check its volume, then run the command again",
-            ));
-        }
+        init::check_same_disks(&self.find_empty_disks().await?, &disks)?;
 
         // The lowest ID coordinates. It comes last, so that the others do not turn it down.
         for (node, addr) in self.ctx.cluster_meta.peers.iter().rev() {
             if let Err(error) = self.send_permit(*node, addr, disks.clone()).await {
-                let cause = failure_reason(&error);
-                return Err(unfinished(&format!("node {node} at {addr} did not confirm: {cause}")));
+                return Err(init::unconfirmed(*node, addr, &failure_reason(&error)));
             }
         }
 
@@ -91,9 +73,7 @@ impl<R: Runtime> Bootstrap<R> {
 
     /// Keeps a permit for `disks`, if this node's disk is among them.
     pub(crate) fn handle_permit(&self, disks: FounderDisks) -> Result<(), Error> {
-        if disks.get(&self.ctx.identity.node) != Some(&self.ctx.identity.disk) {
-            return Err(Error::invalid("it has restarted on another data directory"));
-        }
+        init::check_permit(&self.ctx.identity, &disks)?;
         *self.permit.lock() = Some(disks);
         Ok(())
     }
@@ -133,9 +113,7 @@ impl<R: Runtime> Bootstrap<R> {
         let disks = peers.iter().map(async |(node, addr)| {
             Ok::<_, Error>((*node, self.find_empty_disk(*node, addr).await?))
         });
-        let mut disks = join_all(disks).await;
-        disks.sort_by_key(|disk| matches!(disk, Err(Error::Unavailable(_))));
-        disks.into_iter().collect()
+        init::collect_disks(join_all(disks).await)
     }
 
     async fn find_empty_disk(&self, node: NodeId, addr: &str) -> Result<DiskId, Error> {
@@ -151,20 +129,13 @@ impl<R: Runtime> Bootstrap<R> {
             Err(_) if self.identify(addr).await.is_some_and(|info| info.initialized) => {
                 return Err(cluster_exists(&format!("the node at {addr} is in it")));
             }
-            Err(error) => {
-                return Err(Error::unavailable(format!(
-                    "node {node} at {addr} does not respond, and a new cluster needs all its \
-                     founders. Start that node, then run `sixbells init` again. Cause: {}",
-                    failure_reason(&error)
-                )));
-            }
+            Err(error) => return Err(init::founder_down(node, addr, &failure_reason(&error))),
         };
         if info.initialized {
             return Err(cluster_exists(&format!("node {node} is in it")));
         }
         if let Some(mismatch) = self.peer_list_mismatch(node, &info.peers) {
-            let remedy = "Give all founders the same list, then restart them";
-            return Err(Error::invalid(format!("{mismatch}. {remedy}")));
+            return Err(init::peers_differ(&mismatch));
         }
         check_founder(node, info.has_backup, info.disk_mismatch_from)?;
         Ok(info.disk_id)
@@ -179,11 +150,8 @@ impl<R: Runtime> Bootstrap<R> {
         if node == self.ctx.identity.node {
             return self.handle_permit(disks);
         }
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
         let timeout = self.ctx.config.append_timeout;
-        let request = rpc::PermitBootstrap { disks };
-        let reply = request.call(&*self.ctx.transport, &peer, Lane::Control, timeout).await;
-        reply.map_err(|error| Error::unavailable(error.to_string()))?
+        init::send_permit(&*self.ctx.transport, node, addr, disks, timeout).await
     }
 }
 
@@ -206,15 +174,4 @@ fn check_founder(
         ))),
         None => Ok(()),
     }
-}
-
-fn cluster_exists(evidence: &str) -> Error {
-    Error::invalid(format!(
-        "the cluster already exists: {evidence}. `sixbells init` is only for the first start. If \
-         the cluster does not serve, run `sixbells why`"
-    ))
-}
-
-fn unfinished(cause: &str) -> Error {
-    Error::unknown(format!("the cluster has not formed yet: {cause}. Run `sixbells init` again"))
 }

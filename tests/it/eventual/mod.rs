@@ -9,6 +9,7 @@ mod decommission;
 mod faults;
 mod finality;
 mod idle;
+mod init;
 mod merge;
 mod new_disk;
 mod new_node;

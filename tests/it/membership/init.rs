@@ -200,14 +200,6 @@ async fn init_is_refused_by_a_node_that_waits_to_join() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn init_is_refused_in_eventual_mode() {
-    let mut hosts = Hosts::new(1, Config::default());
-    let _node = hosts.start_eventual::<Ledger>(1).await;
-
-    assert_refused(&hosts, 1, "eventual mode").await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn node_without_data_fails_local_reads() {
     let mut cluster = start(&[1, 2, 3]).await;
     let handle = cluster.node(1).handle();
