@@ -3,9 +3,7 @@
 //! This module also defines when a node must delay or reject a request. A rejected proposal gets
 //! no timestamp and has no effect. The caller makes accepted operations durable.
 
-use super::{
-    ProtocolError, ProtocolState, backlog::Volume, ceiling_reached_error, peer::PeerState,
-};
+use super::{ProtocolError, ProtocolState, backlog::Volume, ceiling_reached_error};
 use crate::{
     command::{
         applier,
@@ -107,16 +105,14 @@ impl ProtocolState {
     /// Returns an error if this node cannot serve reads, because it is new and has not caught up,
     /// or because it must be upgraded.
     pub(crate) fn read_blocker(&self) -> Option<Error> {
-        // A peer's digest may have arrived while its operations or snapshot are still in flight.
-        let is_ahead_of_us = |peer: &PeerState| !peer.has_synced && peer.has_sent_digest();
-        let any_synced = self.peers.by_id.values().any(|peer| peer.has_synced);
-        let is_caught_up = self.peers.by_id.is_empty()
-            || any_synced && !self.peers.by_id.values().any(is_ahead_of_us);
-        let not_caught_up = (self.is_new() && !is_caught_up).then(|| {
-            Error::Unavailable(
-                "this node is new and has not caught up with another member yet".into(),
-            )
-        });
+        // Any one member may be the only one with the data, or with the writes since a backup.
+        let unsynced = self.peers.by_id.iter().find(|(_, peer)| !peer.has_synced);
+        let not_caught_up = match unsynced {
+            Some((node, _)) if self.is_joining() => Some(Error::unavailable(format!(
+                "this node is new and has not caught up with node {node} yet"
+            ))),
+            _ => None,
+        };
         self.init_error().or(not_caught_up).or_else(|| self.upgrade_required_error())
     }
 

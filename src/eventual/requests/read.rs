@@ -77,7 +77,7 @@ impl<R: Runtime> ReadService<R> {
         })?
     }
 
-    /// Like [`read_local`](Self::read_local), but waits for a new node to catch up with a peer.
+    /// Like [`read_local`](Self::read_local), but waits for a new node to catch up with its peers.
     pub(crate) async fn read_when_ready(&self, query: &dyn Payload) -> Result<Bytes, Error> {
         self.when_ready(|| self.read_local(&encode_query(query, self.encoding()?)?)).await
     }

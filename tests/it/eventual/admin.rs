@@ -225,7 +225,8 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     let node1 = restore_node_1(&mut hosts, &file).await;
 
     assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
-    assert_eq!(node1.handle().read(()).await, Ok(99));
+    assert!(matches!(node1.handle().read(()).await, Err(Error::Unavailable(_))));
+    assert_eq!(node1.status().have.len(), 1, "it has only the backup");
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
 }
 

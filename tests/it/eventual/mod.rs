@@ -6,6 +6,7 @@ mod changed_apply;
 mod client;
 mod conflicts;
 mod decommission;
+mod empty_reads;
 mod faults;
 mod finality;
 mod idle;
