@@ -186,6 +186,9 @@ impl Admission {
             ProposalKind::StartLeaderTask { .. } => {
                 return Err(Error::invalid("only members may start a leader task"));
             }
+            ProposalKind::Session { .. } if proposal.session_to_reopen().is_some() => {
+                return Err(Error::invalid("only members may reopen a session"));
+            }
             ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
                 if let Some(masked) = self.check_command(proposal.command(), validate, version)? {
                     return Ok(proposal.with_command(&masked));

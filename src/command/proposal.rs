@@ -21,8 +21,8 @@
 //! ```
 //!
 //! Integers are little-endian. The key retention ([`KeyRetention`]) is 0 until all members support
-//! it. The top two bits of the kind byte are the flags [`FLAG_CLIENT_NAME`] and
-//! [`FLAG_REJECT_REUSE`].
+//! it. The top three bits of the kind byte are the flags [`FLAG_CLIENT_NAME`],
+//! [`FLAG_REJECT_REUSE`] and [`FLAG_REOPEN_SESSION`].
 //!
 //! See [`client_session`](super::client_session) for a session's floor. HLC is eventual mode's
 //! hybrid logical clock.
@@ -63,6 +63,9 @@ const FLAG_CLIENT_NAME: u8 = 0x80;
 /// Flag: reject a keyed command if its key was used by a different command. This affects only the
 /// response, so the flag is never logged.
 const FLAG_REJECT_REUSE: u8 = 0x40;
+/// Flag: a session command reopens its session if that was evicted. Only the accepting node in
+/// eventual mode sets it, once all members support protocol version 20.
+const FLAG_REOPEN_SESSION: u8 = 0x20;
 
 /// An idempotency key chosen by the application.
 #[derive(Clone, Debug)]
@@ -186,6 +189,9 @@ impl Proposal {
             kind if kind != KIND_KEYED && Self::has_reject_reuse_flag(bytes) => {
                 return Err(malformed("the check flag is set without an idempotency key"));
             }
+            kind if kind != KIND_SESSION && bytes[1] & FLAG_REOPEN_SESSION != 0 => {
+                return Err(malformed("the reopen flag is set without a session"));
+            }
             KIND_OPEN_SESSION | KIND_SESSION | KIND_LEADER_TASK | KIND_HLC_OFFSET
             | KIND_LEARNER => {}
             KIND_KEYED if key_len(bytes) > Config::KEY_BYTES_MAX => {
@@ -235,6 +241,19 @@ impl Proposal {
     pub(crate) fn with_command(self, command: &[u8]) -> Self {
         let header = &self.0[..self.0.len() - self.command().len()];
         Self([header, command].concat().into())
+    }
+
+    /// Returns the session that this command reopens if it was evicted.
+    pub(crate) fn session_to_reopen(&self) -> Option<u64> {
+        (self.0[1] & FLAG_REOPEN_SESSION != 0).then(|| header_word(&self.0, 0))
+    }
+
+    /// Sets the [`FLAG_REOPEN_SESSION`] flag. Valid only for session commands.
+    pub(crate) fn with_session_reopening(self) -> Self {
+        debug_assert_eq!(kind_byte(&self.0), KIND_SESSION);
+        let mut bytes = Vec::from(self.0);
+        bytes[1] |= FLAG_REOPEN_SESSION;
+        Self(bytes.into())
     }
 
     /// Sets or clears the client name, overriding any name that the sender supplied.
@@ -346,7 +365,7 @@ impl Proposal {
 
 /// Returns the kind byte without its flags.
 fn kind_byte(proposal: &[u8]) -> u8 {
-    proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE)
+    proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE | FLAG_REOPEN_SESSION)
 }
 
 /// The client name field of an encoded proposal.

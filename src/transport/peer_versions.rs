@@ -25,7 +25,6 @@ impl PeerVersions {
     }
 
     /// Whether all `nodes` support protocol version `version`, or `None` if that is not yet known.
-    #[cfg_attr(not(test), expect(dead_code, reason = "no feature is newer than the minimum"))]
     pub(crate) fn all_support<'a>(
         &self,
         nodes: impl Iterator<Item = &'a u64>,

@@ -14,7 +14,7 @@
 
 /// The highest protocol version that this build understands. Nodes and clients announce it in the
 /// handshake. It gates both versioned responses and new kinds of log entries.
-pub(crate) const PROTOCOL_VERSION: u16 = 19;
+pub(crate) const PROTOCOL_VERSION: u16 = 20;
 
 /// The lowest protocol version that the handshake accepts: that of the previous release.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 19;

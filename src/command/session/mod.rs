@@ -19,6 +19,9 @@
 //!   session holds at most [`SEQUENCE_WINDOW`] responses.
 //! - A command is applied only if its session exists and its sequence number is at least the
 //!   session's floor. Once its response is discarded, it can never be applied again.
+//! - The exception is eventual mode, where a command that was new to the node that acknowledged it
+//!   [reopens](SessionTable::reopen) its session. It is applied twice if another node's attempt and
+//!   then the eviction both precede it, which takes `sessions_max` other sessions between the two.
 //! - A key's command fingerprint affects only the caller's response. It may differ between members,
 //!   because a state that an earlier build stored may lack it.
 //! - Cloning is O(1), because no command can be applied while a snapshot is captured.
@@ -134,6 +137,22 @@ impl SessionTable {
         let max = usize::try_from(sessions_max.max(1)).unwrap_or(usize::MAX);
         while self.sessions.len() > max && self.evict_one(max) {}
         id
+    }
+
+    /// Opens session `id` again if it was evicted. This evicts no other session, so the table
+    /// exceeds its limit until the next [`open`](Self::open).
+    pub(crate) fn reopen(&mut self, position: u64, id: u64) {
+        if !self.contains_session(id) {
+            self.open(position, id, u64::MAX);
+        }
+    }
+
+    /// Returns whether `kind` is a command that its open session has neither seen nor passed.
+    pub(crate) fn is_new_in_session(&self, kind: ProposalKind<'_>) -> bool {
+        let ProposalKind::Session { session_id, sequence, .. } = kind else { return false };
+        self.sessions.get(&session_id).is_some_and(|session| {
+            sequence >= session.retry_floor && session.responses.get(sequence).is_none()
+        })
     }
 
     /// Tries to evict the least recently used session, and returns whether one was evicted.

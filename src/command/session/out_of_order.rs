@@ -42,6 +42,12 @@ impl SessionTable {
         let is_retry = |key| table_before.contains_key(key);
 
         match late.kind() {
+            // The order decides which command reopens the session, and which ones find it expired.
+            ProposalKind::Session { session_id, .. }
+                if table_before.may_reopen(session_id, order, index) =>
+            {
+                false
+            }
             ProposalKind::Session { session_id: session, sequence, retry_floor } => {
                 // An applied command of the same session conflicts if it is a retry of this one, or
                 // if this one's floor would have rejected it.
@@ -87,6 +93,20 @@ impl SessionTable {
             | ProposalKind::SetHlcOffset { .. }
             | ProposalKind::MarkLearner { .. } => false,
         }
+    }
+
+    /// Returns whether a command in `order` may reopen `session`, to which `order[index]` belongs.
+    /// This table must be the one that precedes `order`.
+    fn may_reopen(&self, session: u64, order: &[(&Proposal, IsLate)], index: usize) -> bool {
+        let size_max = (self.sessions.len() + order.len()) as u64;
+        let mut is_open = self.contains_session(session);
+        for (other, _) in &order[..index] {
+            if let ProposalKind::OpenSession { sessions_max } = other.kind() {
+                let may_evict = size_max > sessions_max;
+                is_open = !may_evict && (is_open || stable_session_id(other) == session);
+            }
+        }
+        !is_open && order.iter().any(|(other, _)| other.session_to_reopen() == Some(session))
     }
 
     /// Returns whether the command would have been applied at its proper position: its session
@@ -181,6 +201,22 @@ mod tests {
         assert!(independent(&table, &once(b"c"), &once(b"d")));
         assert!(!independent(&table, &once(b"c"), &once(b"old")), "c would evict the old key");
         assert!(!independent(&table, &once(b"old"), &once(b"d")), "d would evict the old key");
+    }
+
+    #[test]
+    fn late_command_that_may_reopen_its_session_is_applied_in_order() {
+        let kind = ProposalKind::Session { session_id: 7, sequence: 0, retry_floor: 0 };
+        let late = Proposal::new(1, kind, b"").with_session_reopening();
+        let mut before = SessionTable::default();
+        before.open(1, 7, 9);
+
+        for (sessions_max, is_independent) in [(1, false), (9, true)] {
+            let open = Proposal::new(8, ProposalKind::OpenSession { sessions_max }, b"");
+            let mut table = before.clone();
+            table.open(2, 8, sessions_max);
+            let order = [(&open, false), (&late, true)];
+            assert_eq!(table.is_independent(&order, 1, &before, 2), is_independent);
+        }
     }
 
     /// A client writes on one side of a partition, and then on the other.

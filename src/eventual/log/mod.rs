@@ -149,6 +149,9 @@ pub(crate) enum OperationLogEntry {
     Outbox(OutboxState),
     StateHash(FinalStateHash),
     HlcOffset(HlcOffset),
+    /// All members have supported this protocol version. Builds up to commit `7095c113` cannot
+    /// decode this or any later variant.
+    AgreedProtocol(u16),
 }
 
 /// The hash of the final state after `op_count` operations, as older builds logged it. It is checked
@@ -189,6 +192,8 @@ pub(crate) struct LogMetadata {
     pub(crate) replicated_at_exclusion: Option<VersionVector>,
     pub(crate) state_hash: Option<FinalStateHash>,
     pub(crate) hlc_offset: Option<HlcOffset>,
+    /// The protocol version that all members have supported, or 0 if none is logged.
+    pub(crate) agreed_protocol: u16,
 }
 
 impl LogMetadata {
@@ -214,6 +219,7 @@ impl LogMetadata {
             }
             OperationLogEntry::StateHash(state_hash) => self.state_hash = Some(*state_hash),
             OperationLogEntry::HlcOffset(hlc_offset) => self.hlc_offset = Some(*hlc_offset),
+            OperationLogEntry::AgreedProtocol(version) => self.agreed_protocol = *version,
             OperationLogEntry::Start { .. }
             | OperationLogEntry::RemoteOperation(..)
             | OperationLogEntry::Revocation(_)
@@ -239,6 +245,7 @@ impl LogMetadata {
             replicated_at_exclusion: exclusion,
             state_hash,
             hlc_offset,
+            agreed_protocol,
         } = self.clone();
         let always = [OperationLogEntry::Ceiling(ceiling), OperationLogEntry::Finality(finality)]
             .into_iter();
@@ -250,6 +257,10 @@ impl LogMetadata {
             .chain(exclusion.map(|replicated| OperationLogEntry::Excluded { replicated }))
             .chain(state_hash.map(OperationLogEntry::StateHash))
             .chain(hlc_offset.map(OperationLogEntry::HlcOffset))
+            .chain(
+                (agreed_protocol != 0)
+                    .then_some(OperationLogEntry::AgreedProtocol(agreed_protocol)),
+            )
             .collect()
     }
 }
@@ -527,6 +538,11 @@ impl OperationLog {
         if self.state().metadata.members.is_none() {
             self.save_metadata(OperationLogEntry::Members(members), ignore_flush_result());
         }
+    }
+
+    /// Returns the protocol version that all members have supported, or 0 if none is logged.
+    pub(crate) fn agreed_protocol(&self) -> u16 {
+        self.state().metadata.agreed_protocol
     }
 
     /// Returns the cluster ID, or 0 if none is known yet.

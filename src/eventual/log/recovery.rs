@@ -144,6 +144,7 @@ fn replay_entry(
         | OperationLogEntry::Excluded { .. }
         | OperationLogEntry::MinNoticeNumber(_)
         | OperationLogEntry::StateHash(_)
-        | OperationLogEntry::HlcOffset(_) => {}
+        | OperationLogEntry::HlcOffset(_)
+        | OperationLogEntry::AgreedProtocol(_) => {}
     }
 }

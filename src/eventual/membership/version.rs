@@ -31,7 +31,8 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        propose::{Proposer, Token},
+        log::OperationLogEntry,
+        propose::{Proposer, REOPEN_SESSIONS_SINCE, Token},
         protocol::ProtocolState,
         store::ProtocolStore,
     },
@@ -109,6 +110,24 @@ impl<R: Runtime> VersionNegotiator<R> {
             // A member that has not reported a version may run an older one, so leave the
             // application version unset. `propose_app_version_upgrade` raises it later.
             None => ClusterVersion { encoding, app_version: 0 },
+        }
+    }
+
+    /// Logs that all members support the reopening of sessions, once they do. A node that restarts
+    /// during a partition could not find that out again.
+    pub(crate) async fn record_agreed_protocol(&self) {
+        let version = REOPEN_SESSIONS_SINCE;
+        if self.store.log().is_none_or(|log| log.agreed_protocol() >= version)
+            || self.store.inspect(|protocol| protocol.is_joining()) != Ok(false)
+        {
+            return;
+        }
+
+        let mut peers = self.ctx.membership().members.ids();
+        peers.remove(&self.ctx.identity.node);
+        if self.ctx.member_versions.all_support(peers.iter(), version) == Some(true) {
+            // On failure, the next run of this node logs it again.
+            let _ = self.store.persist_metadata(OperationLogEntry::AgreedProtocol(version)).await;
         }
     }
 

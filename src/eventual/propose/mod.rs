@@ -37,6 +37,9 @@ use crate::{
     types::ids::random_request_id,
 };
 
+/// The first protocol version in which a logged command can reopen its session.
+pub(super) const REOPEN_SESSIONS_SINCE: u16 = 20;
+
 /// The result of trying to accept a proposal.
 pub(crate) enum AcceptResult {
     Accepted(Outcome, ReceiptId),
@@ -169,6 +172,8 @@ impl<R: Runtime> Proposer<R> {
         let wall_ms = self.ctx.wall_clock.now_ms();
         self.update_hlc_offset(protocol, wall_ms)?;
         let node_blocker = protocol.write_blocker(wall_ms);
+        let may_reopen_sessions =
+            self.store.log().is_some_and(|log| log.agreed_protocol() >= REOPEN_SESSIONS_SINCE);
 
         let mut ready = Vec::with_capacity(proposals.len());
         let mut rejects_reuse_flags = Vec::with_capacity(proposals.len());
@@ -188,7 +193,15 @@ impl<R: Runtime> Proposer<R> {
                     // recorded response, which must be revoked if a different command ends up
                     // owning the key.
                     rejects_reuse_flags.push(proposal.rejects_reuse());
-                    ready.push(proposal.with_reject_reuse(false));
+                    let mut proposal = proposal.with_reject_reuse(false);
+
+                    // Another node may evict the session earlier in the final order. That must not
+                    // discard an acknowledged command, or apply a known duplicate again.
+                    let sessions = protocol.tentative().current().applier.sessions();
+                    if may_reopen_sessions && sessions.is_new_in_session(proposal.kind()) {
+                        proposal = proposal.with_session_reopening();
+                    }
+                    ready.push(proposal);
                 }
                 result
             }

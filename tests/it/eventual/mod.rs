@@ -7,6 +7,7 @@ mod client;
 mod conflicts;
 mod decommission;
 mod empty_reads;
+mod evicted_sessions;
 mod faults;
 mod finality;
 mod idle;

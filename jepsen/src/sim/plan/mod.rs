@@ -267,8 +267,8 @@ impl Plan {
             cancels: false,
         };
         if plan.mode == Mode::Eventual {
-            // Stay clear of these limits. If the final order evicts a session, its acknowledged
-            // commands are dropped, which is documented behaviour and not a bug.
+            // Stay clear of these limits. If the final order evicts a session or a key between two
+            // attempts that different nodes have accepted, it applies the command twice.
             plan.limits.sessions_max = 10_000;
             plan.limits.keys_max = 10_000;
         }
