@@ -149,6 +149,7 @@ impl<R: Runtime> HealthReporter<R> {
             .chain(self.ctx.transport.warnings())
             .chain(membership_warnings)
             .chain(init_warning.map(|text| ErrorCode::Misconfigured.with_message(text)))
+            .chain(self.unread_notices_warning())
             .chain(backlog_warning);
         let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();
         let snapshot_release = self.store.snapshot_version();
@@ -159,6 +160,13 @@ impl<R: Runtime> HealthReporter<R> {
             self.store.log().as_deref(),
             warnings,
         )
+    }
+
+    /// Warns while unread revocation notices leave no room for another command.
+    fn unread_notices_warning(&self) -> Option<CodedError> {
+        let backlog = self.store.protocol().tentative().backlog();
+        let problem = self.store.log()?.unread_notices_problem(backlog.count + 1, backlog.bytes)?;
+        Some(ErrorCode::Misconfigured.with_message(problem))
     }
 
     /// Explains why this node rejects writes, if it is fenced or draining.

@@ -23,6 +23,7 @@ pub(super) mod response;
 pub(crate) mod revocation_feed;
 mod revocation_log;
 pub(super) mod revocation_outbox;
+mod unread_notices;
 pub(super) mod unreplicated;
 
 use std::{
@@ -152,6 +153,8 @@ pub(crate) enum OperationLogEntry {
     /// All members have supported this protocol version. Builds up to commit `7095c113` cannot
     /// decode this or any later variant.
     AgreedProtocol(u16),
+    /// A consumer has polled this node's revocation feed.
+    HasConsumer,
 }
 
 /// The hash of the final state after `op_count` operations, as older builds logged it. It is checked
@@ -194,6 +197,8 @@ pub(crate) struct LogMetadata {
     pub(crate) hlc_offset: Option<HlcOffset>,
     /// The protocol version that all members have supported, or 0 if none is logged.
     pub(crate) agreed_protocol: u16,
+    /// Whether a consumer has ever polled the revocation feed.
+    pub(crate) has_consumer: bool,
 }
 
 impl LogMetadata {
@@ -220,6 +225,7 @@ impl LogMetadata {
             OperationLogEntry::StateHash(state_hash) => self.state_hash = Some(*state_hash),
             OperationLogEntry::HlcOffset(hlc_offset) => self.hlc_offset = Some(*hlc_offset),
             OperationLogEntry::AgreedProtocol(version) => self.agreed_protocol = *version,
+            OperationLogEntry::HasConsumer => self.has_consumer = true,
             OperationLogEntry::Start { .. }
             | OperationLogEntry::RemoteOperation(..)
             | OperationLogEntry::Revocation(_)
@@ -246,6 +252,7 @@ impl LogMetadata {
             state_hash,
             hlc_offset,
             agreed_protocol,
+            has_consumer,
         } = self.clone();
         let always = [OperationLogEntry::Ceiling(ceiling), OperationLogEntry::Finality(finality)]
             .into_iter();
@@ -261,6 +268,7 @@ impl LogMetadata {
                 (agreed_protocol != 0)
                     .then_some(OperationLogEntry::AgreedProtocol(agreed_protocol)),
             )
+            .chain(has_consumer.then_some(OperationLogEntry::HasConsumer))
             .collect()
     }
 }
@@ -313,6 +321,8 @@ struct OperationLogState {
     feed: RevocationFeed,
     /// The revoked responses of all nodes, in case this node must deliver them later.
     outbox: RevocationOutbox,
+    /// Whether a consumer has polled the feed in this run.
+    was_polled: bool,
     /// Whether the outbox has acknowledgements that are not in the log yet.
     has_unlogged_acks: bool,
     /// Whether this log has been written by a build that records peers' responses.

@@ -145,6 +145,7 @@ fn replay_entry(
         | OperationLogEntry::MinNoticeNumber(_)
         | OperationLogEntry::StateHash(_)
         | OperationLogEntry::HlcOffset(_)
-        | OperationLogEntry::AgreedProtocol(_) => {}
+        | OperationLogEntry::AgreedProtocol(_)
+        | OperationLogEntry::HasConsumer => {}
     }
 }

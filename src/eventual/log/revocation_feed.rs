@@ -208,7 +208,7 @@ impl RevocationFeed {
         self.payload_bytes
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &RevocationNotice> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &RevocationNotice> {
         self.by_number.values()
     }
 

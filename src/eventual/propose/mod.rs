@@ -29,7 +29,7 @@ use crate::{
         applier::Outcome,
         proposal::{Proposal, ProposalKind},
     },
-    error::{Error, ErrorCode},
+    error::{Error, ErrorCode, overloaded},
     runtime::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
@@ -159,6 +159,20 @@ impl<R: Runtime> Proposer<R> {
         })
     }
 
+    /// Returns why commands must be rejected, if revoking `proposals` and all tentative operations
+    /// could evict an unread notice.
+    fn unread_notices_problem(
+        &self,
+        protocol: &ProtocolState,
+        proposals: &[Result<Proposal, Error>],
+    ) -> Option<String> {
+        let mut revocable = protocol.tentative().backlog();
+        for proposal in proposals.iter().flatten() {
+            revocable.add_operation(proposal.bytes().len() as u64);
+        }
+        self.store.log()?.unread_notices_problem(revocable.count, revocable.bytes)
+    }
+
     /// Applies the proposals that need not wait, and logs them in one append. Returns each
     /// proposal's result and a receiver for the fsync.
     ///
@@ -175,6 +189,8 @@ impl<R: Runtime> Proposer<R> {
         let may_reopen_sessions =
             self.store.log().is_some_and(|log| log.agreed_protocol() >= REOPEN_SESSIONS_SINCE);
 
+        let unread_notices = self.unread_notices_problem(protocol, &proposals);
+
         let mut ready = Vec::with_capacity(proposals.len());
         let mut rejects_reuse_flags = Vec::with_capacity(proposals.len());
         // First, find the proposals that are blocked or rejected. `None` marks one that is ready.
@@ -185,6 +201,12 @@ impl<R: Runtime> Proposer<R> {
                     .rejection_for(&proposal)
                     .or_else(|| self.ignored_field_error(protocol, &proposal))
                     .or_else(|| self.hidden_field_error(protocol, &proposal))
+                    .or_else(|| match &unread_notices {
+                        Some(problem) if proposal.is_command() => {
+                            Some(overloaded("notices", problem.clone()))
+                        }
+                        _ => None,
+                    })
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
                 if result.is_none() {

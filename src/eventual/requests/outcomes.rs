@@ -147,6 +147,7 @@ impl<R: Runtime> ReceiptService<R> {
         if let Some(log) = self.store.log() {
             // If the node has stopped, the listing that follows reports it.
             let _ = self.store.with_protocol(|protocol| {
+                log.on_consumer_polled();
                 log.ack_notices(number, protocol.version_vector());
                 Ok(())
             });

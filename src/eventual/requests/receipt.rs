@@ -178,6 +178,9 @@ impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
 ///
 /// A notice can be delivered more than once, for example after a takeover or a replaced disk.
 /// Deduplicate notices by [`RevokedAnswer::receipt`].
+///
+/// Once a node has had a consumer, it rejects writes with [`Error::Overloaded`] when more of them
+/// could evict an unread notice.
 pub struct RevokedAnswers<S> {
     backend: Arc<dyn ReceiptBackend>,
     /// The address of the node to query, or `None` for a local node.

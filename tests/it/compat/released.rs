@@ -5,10 +5,13 @@
 //! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it -- --ignored
 //! data_of_this_release`.
 
-use std::{future::pending, path::Path, pin::pin};
+use std::{future::pending, path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
-use sixbells::{Builder, Handle, LogEngine, Node};
+use sixbells::{
+    Builder, Handle, LogEngine, Node,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
 use tokio::sync::Notify;
 
@@ -99,7 +102,7 @@ async fn released_data_starts_as_a_replica_and_heals() {
     let start = async |index: usize, volume: &str| {
         let builder = Node::<Shop>::replica(&addrs).advertise(&addrs[index]);
         let builder = builder.config(real_time::cluster_config()).data_dir(dir.path().join(volume));
-        builder.heal_interval(std::time::Duration::ZERO).start().await.unwrap()
+        builder.heal_interval(Duration::ZERO).start().await.unwrap()
     };
 
     let founder = start(0, "strong-wal").await;
@@ -154,6 +157,13 @@ async fn data_of_this_release_is_readable() {
             node.shutdown().await;
         } else {
             let node = node.start_eventual().await.unwrap();
+
+            // After a second, the log records the protocol version and this consumer.
+            for _ in 0..2 {
+                let mut notices = node.revoked_answers(0);
+                let polled = TokioRuntime::timeout(Duration::from_millis(1_500), notices.next());
+                assert!(polled.await.is_err(), "a single node revokes nothing");
+            }
             run_workload(&node.handle()).await;
             node.shutdown().await;
         }

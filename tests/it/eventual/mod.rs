@@ -23,4 +23,5 @@ mod relay;
 mod restarts;
 mod split_brain;
 mod storage;
+mod unread_notices;
 mod values;

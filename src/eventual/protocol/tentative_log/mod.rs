@@ -752,7 +752,7 @@ impl TentativeLog {
     }
 
     /// Returns the number and size of the tentative operations.
-    pub(super) fn backlog(&self) -> Volume {
+    pub(crate) fn backlog(&self) -> Volume {
         Volume { count: self.len(), bytes: self.tentative_bytes }
     }
 
