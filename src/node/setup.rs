@@ -404,6 +404,14 @@ impl NodeSetup {
         if let (Some(backup), None) = (interrupted_restore, &restore_from) {
             return Err(data_dir::unfinished_restore_error(&backup));
         }
+        // Existing data must still open, and so must its backups.
+        if is_new && restore_from.is_none() && (machine.has_timers)() {
+            return Err(StartError::Config(
+                "this state machine has timers (`due` and `tick`), which only strong mode \
+                 supports. Use strong mode, or remove the timers"
+                    .into(),
+            ));
+        }
         if is_new && !self.peers.is_empty() {
             (machine.check_initial_state)()
                 .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))?;

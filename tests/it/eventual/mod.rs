@@ -23,5 +23,6 @@ mod relay;
 mod restarts;
 mod split_brain;
 mod storage;
+mod timers;
 mod unread_notices;
 mod values;
