@@ -62,6 +62,12 @@ impl ProtocolState {
         Some(unheard.unwrap_or_else(|| Error::unavailable(AWAITS_INIT)))
     }
 
+    /// Fails while this node may be on the wrong disk, and so may have forgotten a vote. Members that
+    /// are all empty cannot tell it.
+    pub(crate) fn ensure_may_vote(&self) -> Result<(), Error> {
+        self.init_error().map_or_else(|| self.ensure_members_confirmed(), Err)
+    }
+
     /// Returns the operator's instructions, once all members have turned out to be empty.
     pub(crate) fn init_warning(&self) -> Option<&'static str> {
         (self.awaits_init() && self.unheard_member().is_none()).then_some(AWAITS_INIT)

@@ -68,7 +68,7 @@ pub(crate) struct PeerState {
     pub(crate) send_cursor: u64,
     /// The number of consecutive failed exchanges, or `None` before the first attempt.
     pub(crate) consecutive_failures: Option<u32>,
-    /// Whether this node has caught up with at least one of the peer's digests.
+    /// Whether this node has caught up with at least one digest of the peer's current run.
     pub(crate) has_synced: bool,
     /// Whether the peer has responded to a sync request, and so has confirmed the membership.
     pub(crate) has_responded: bool,
@@ -166,6 +166,7 @@ impl PeerState {
             self.author = digest.author();
             self.version_vector.clear();
             self.send_cursor = 0;
+            self.has_synced = false;
             self.pending_digests.clear();
         }
         // Digests can be reordered, so merge instead of overwriting.

@@ -811,3 +811,40 @@ fn closed_timestamp_of_possible_clone_is_ignored() {
     local.on_request_digest(copy.next_digest(NOW + 900), false).unwrap();
     assert!(local.highest_closed_by(2) < HlcTimestamp::from_wall_ms(NOW + 1));
 }
+
+/// Returns node 1 of two on an empty disk, once the empty node 2 has responded to it.
+fn empty_node_with_empty_peer() -> ProtocolState {
+    let config = ProtocolConfig {
+        backlog_max: Volume::of_count(9),
+        clock_skew_max_ms: 500,
+        state_hash_entries: 0,
+    };
+    let open = |node| {
+        let log = RecoveredLog { incarnation: 9, ..RecoveredLog::default() };
+        let snapshot = (empty_state(), FinalPrefix::default());
+        ProtocolState::open(node, node, &[1, 2].into(), config, snapshot, log).unwrap()
+    };
+    let mut local = open(1);
+    local.on_response_digest(open(2).next_digest(NOW)).unwrap();
+    local
+}
+
+#[test]
+fn node_that_awaits_init_does_not_vote() {
+    let mut local = empty_node_with_empty_peer();
+    assert_eq!(local.ensure_may_vote(), Ok(()));
+
+    local.set_bootstrap_permit(crate::eventual::protocol::BootstrapPermit::NoDisks);
+    assert!(local.ensure_may_vote().is_err());
+}
+
+#[test]
+fn new_node_serves_no_reads_once_an_empty_peer_returns_with_data() {
+    let mut local = empty_node_with_empty_peer();
+    assert_eq!(local.read_blocker(), None);
+
+    let mut restored = new_node(ReplicaId { node: 2, incarnation: 1 << 60 }, 2, 100);
+    accept(&mut restored, NOW).unwrap();
+    local.on_response_digest(restored.next_digest(NOW)).unwrap();
+    assert!(local.read_blocker().is_some());
+}
