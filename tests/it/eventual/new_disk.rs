@@ -163,3 +163,19 @@ async fn new_member_at_a_wrong_address_is_diagnosed() {
     cluster.nodes[&1].add(4, "n4").await.unwrap();
     assert_eq!(cluster.pay(4, 1).await, Ok(97));
 }
+
+#[tokio::test(start_paused = true)]
+async fn recovery_on_an_empty_disk_does_not_change_the_membership() {
+    let mut cluster = formed_cluster(3).await;
+    cluster.isolate(1);
+    swap_disk(&mut cluster, 1, NodeStorage::default()).await;
+    sleep_secs(3).await;
+    cluster.nodes[&1].recover([3]).await.unwrap();
+
+    cluster.network.heal();
+    stop_reason(&mut cluster, 1).await;
+    for node in cluster.nodes.values() {
+        let status = node.status();
+        assert!(status.members.len() == 3 && status.accepts_writes(), "{status}");
+    }
+}

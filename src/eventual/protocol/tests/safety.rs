@@ -848,3 +848,18 @@ fn new_node_serves_no_reads_once_an_empty_peer_returns_with_data() {
     local.on_response_digest(restored.next_digest(NOW)).unwrap();
     assert!(local.read_blocker().is_some());
 }
+
+/// A process may have been frozen since before its disk was retired.
+#[test]
+fn node_that_knows_of_retired_disks_takes_operations_only_after_a_handshake() {
+    let [mut local, mut sender] = nodes(100);
+    let operations = [accept(&mut sender, NOW).unwrap()];
+    let digest = sender.next_digest(NOW);
+    local.finality.retired_disk_ids.insert(21);
+
+    local.on_handshake(2, handshake_on_disk(22)).unwrap();
+    assert!(local.check_sync_sender(&digest, &operations).is_err());
+
+    local.on_handshake(2, handshake_of(&sender)).unwrap();
+    assert_eq!(local.check_sync_sender(&digest, &operations), Ok(()));
+}
