@@ -186,8 +186,10 @@ impl Admission {
             ProposalKind::StartLeaderTask { .. } => {
                 return Err(Error::invalid("only members may start a leader task"));
             }
-            ProposalKind::Session { .. } if proposal.session_to_reopen().is_some() => {
-                return Err(Error::invalid("only members may reopen a session"));
+            ProposalKind::Session { .. }
+                if proposal.session_to_reopen().is_some() || proposal.is_known_retry() =>
+            {
+                return Err(Error::invalid("only members may set a session command's flags"));
             }
             ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
                 if let Some(masked) = self.check_command(proposal.command(), validate, version)? {

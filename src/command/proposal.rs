@@ -21,8 +21,8 @@
 //! ```
 //!
 //! Integers are little-endian. The key retention ([`KeyRetention`]) is 0 until all members support
-//! it. The top three bits of the kind byte are the flags [`FLAG_CLIENT_NAME`],
-//! [`FLAG_REJECT_REUSE`] and [`FLAG_REOPEN_SESSION`].
+//! it. The top four bits of the kind byte are the flags [`FLAG_CLIENT_NAME`],
+//! [`FLAG_REJECT_REUSE`], [`FLAG_REOPEN_SESSION`] and [`FLAG_KNOWN_RETRY`].
 //!
 //! See [`client_session`](super::client_session) for a session's floor. HLC is eventual mode's
 //! hybrid logical clock.
@@ -66,6 +66,9 @@ const FLAG_REJECT_REUSE: u8 = 0x40;
 /// Flag: a session command reopens its session if that was evicted. Only the accepting node in
 /// eventual mode sets it, once all members support protocol version 20.
 const FLAG_REOPEN_SESSION: u8 = 0x20;
+/// Flag: the accepting node had seen this session command, so it must not be applied even if its
+/// session has forgotten it since. That node sets either this flag or [`FLAG_REOPEN_SESSION`].
+const FLAG_KNOWN_RETRY: u8 = 0x10;
 
 /// An idempotency key chosen by the application.
 #[derive(Clone, Debug)]
@@ -189,8 +192,10 @@ impl Proposal {
             kind if kind != KIND_KEYED && Self::has_reject_reuse_flag(bytes) => {
                 return Err(malformed("the check flag is set without an idempotency key"));
             }
-            kind if kind != KIND_SESSION && bytes[1] & FLAG_REOPEN_SESSION != 0 => {
-                return Err(malformed("the reopen flag is set without a session"));
+            kind if kind != KIND_SESSION
+                && bytes[1] & (FLAG_REOPEN_SESSION | FLAG_KNOWN_RETRY) != 0 =>
+            {
+                return Err(malformed("a session's flag is set without a session"));
             }
             KIND_OPEN_SESSION | KIND_SESSION | KIND_LEADER_TASK | KIND_HLC_OFFSET
             | KIND_LEARNER => {}
@@ -253,6 +258,19 @@ impl Proposal {
         debug_assert_eq!(kind_byte(&self.0), KIND_SESSION);
         let mut bytes = Vec::from(self.0);
         bytes[1] |= FLAG_REOPEN_SESSION;
+        Self(bytes.into())
+    }
+
+    /// Returns whether the accepting node had seen this command before.
+    pub(crate) fn is_known_retry(&self) -> bool {
+        self.0[1] & FLAG_KNOWN_RETRY != 0
+    }
+
+    /// Sets the [`FLAG_KNOWN_RETRY`] flag. Valid only for session commands.
+    pub(crate) fn into_known_retry(self) -> Self {
+        debug_assert_eq!(kind_byte(&self.0), KIND_SESSION);
+        let mut bytes = Vec::from(self.0);
+        bytes[1] |= FLAG_KNOWN_RETRY;
         Self(bytes.into())
     }
 
@@ -365,7 +383,7 @@ impl Proposal {
 
 /// Returns the kind byte without its flags.
 fn kind_byte(proposal: &[u8]) -> u8 {
-    proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE | FLAG_REOPEN_SESSION)
+    proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE | FLAG_REOPEN_SESSION | FLAG_KNOWN_RETRY)
 }
 
 /// The client name field of an encoded proposal.

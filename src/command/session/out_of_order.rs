@@ -44,7 +44,7 @@ impl SessionTable {
         match late.kind() {
             // The order decides which command reopens the session, and which ones find it expired.
             ProposalKind::Session { session_id, .. }
-                if table_before.may_reopen(session_id, order, index) =>
+                if late.is_known_retry() || table_before.may_reopen(session_id, order, index) =>
             {
                 false
             }

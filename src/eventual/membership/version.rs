@@ -125,7 +125,12 @@ impl<R: Runtime> VersionNegotiator<R> {
 
         let mut peers = self.ctx.membership().members.ids();
         peers.remove(&self.ctx.identity.node);
-        if self.ctx.member_versions.all_support(peers.iter(), version) == Some(true) {
+        // A member that is down may be about to return with the previous build.
+        let are_reachable =
+            peers.iter().all(|node| self.store.protocol().peers().is_reachable(*node));
+        if are_reachable
+            && self.ctx.member_versions.all_support(peers.iter(), version) == Some(true)
+        {
             // On failure, the next run of this node logs it again.
             let _ = self.store.persist_metadata(OperationLogEntry::AgreedProtocol(version)).await;
         }

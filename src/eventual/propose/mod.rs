@@ -220,8 +220,14 @@ impl<R: Runtime> Proposer<R> {
                     // Another node may evict the session earlier in the final order. That must not
                     // discard an acknowledged command, or apply a known duplicate again.
                     let sessions = protocol.tentative().current().applier.sessions();
-                    if may_reopen_sessions && sessions.is_new_in_session(proposal.kind()) {
-                        proposal = proposal.with_session_reopening();
+                    if may_reopen_sessions
+                        && matches!(proposal.kind(), ProposalKind::Session { .. })
+                    {
+                        proposal = if sessions.is_new_in_session(proposal.kind()) {
+                            proposal.with_session_reopening()
+                        } else {
+                            proposal.into_known_retry()
+                        };
                     }
                     ready.push(proposal);
                 }

@@ -8,7 +8,7 @@ use crate::{
         version::ClusterVersion,
     },
     encoding::{codec, payload::Encoding},
-    error::Error,
+    error::{Error, ErrorCode},
     eventual::{
         log::{
             FinalityRecord, LogMetadata, Operation, RecoveredLog,
@@ -16,7 +16,7 @@ use crate::{
         },
         propose::Token,
         protocol::{
-            PeerHandshake, ProtocolConfig, ProtocolState,
+            BootstrapPermit, PeerHandshake, ProtocolConfig, ProtocolState,
             backlog::Volume,
             tentative_log::{AppliedState, FinalPrefix},
         },
@@ -24,6 +24,7 @@ use crate::{
     },
     machine::{At, StateMachine, erased::TypedMachine},
     status::eventual::ReplicaId,
+    types::time::Time,
 };
 
 /// The initial time of all clocks.
@@ -711,7 +712,7 @@ fn id_belongs_to_the_first_disk_that_asks_to_join() {
     assert_eq!(local.next_finality(), None, "a handshake alone is not recorded");
 
     join_on_disk(&mut local, 21).unwrap();
-    assert_eq!(join_on_disk(&mut local, 22).unwrap_err().code(), crate::ErrorCode::OtherDisk);
+    assert_eq!(join_on_disk(&mut local, 22).unwrap_err().code(), ErrorCode::OtherDisk);
     assert_eq!(local.recorded_disk(2), Some(21));
     local.on_handshake(2, handshake_on_disk(21)).unwrap();
 }
@@ -720,7 +721,7 @@ fn id_belongs_to_the_first_disk_that_asks_to_join() {
 #[test]
 fn disk_that_an_earlier_build_has_retired_stays_refused_and_is_no_record() {
     let [mut local, _] = nodes(100);
-    local.finalize(crate::eventual::log::FinalityRecord {
+    local.finalize(FinalityRecord {
         final_up_to: HlcTimestamp(0),
         disk_ids: [(2, 21)].into(),
         retired_disk_ids: [21].into(),
@@ -834,7 +835,7 @@ fn node_that_awaits_init_does_not_vote() {
     let mut local = empty_node_with_empty_peer();
     assert_eq!(local.ensure_may_vote(), Ok(()));
 
-    local.set_bootstrap_permit(crate::eventual::protocol::BootstrapPermit::NoDisks);
+    local.set_bootstrap_permit(BootstrapPermit::NoDisks);
     assert!(local.ensure_may_vote().is_err());
 }
 
@@ -843,7 +844,7 @@ fn new_node_serves_no_reads_once_an_empty_peer_returns_with_data() {
     let mut local = empty_node_with_empty_peer();
     assert_eq!(local.read_blocker(), None);
 
-    let mut restored = new_node(ReplicaId { node: 2, incarnation: 1 << 60 }, 2, 100);
+    let [_, mut restored] = nodes(100);
     accept(&mut restored, NOW).unwrap();
     local.on_response_digest(restored.next_digest(NOW)).unwrap();
     assert!(local.read_blocker().is_some());
@@ -862,4 +863,19 @@ fn node_that_knows_of_retired_disks_takes_operations_only_after_a_handshake() {
 
     local.on_handshake(2, handshake_of(&sender)).unwrap();
     assert_eq!(local.check_sync_sender(&digest, &operations), Ok(()));
+}
+
+#[test]
+fn known_retry_is_not_applied_in_a_reopened_session() {
+    let command = |sequence| {
+        let kind = ProposalKind::Session { session_id: 7, sequence, retry_floor: 0 };
+        Proposal::new(1, kind, &codec::encode(&1_u64))
+    };
+    let mut applier = empty_state().applier;
+    let time = Time::from_millis(NOW);
+
+    // Session 7 has been evicted since it applied command 0.
+    applier.apply_in_order(1, 1, time, &command(1).with_session_reopening()).unwrap();
+    let outcome = applier.apply_in_order(2, 2, time, &command(0).into_known_retry()).unwrap();
+    assert_eq!(outcome, Outcome::Expired);
 }
