@@ -162,15 +162,18 @@ fn describe<R: Runtime>(node: NodeId, rivals: &BTreeMap<NodeId, Rival<R>>) -> Op
     let other_side = format_list(rival.members.nodes.keys());
     let seen = format_list(rivals.keys());
     let split = format!(
-        "a forced recovery has split the cluster. The members of the other side are {other_side},          and these nodes are running on it: {seen}"
+        "a forced recovery has split the cluster. The members of the other side are {other_side}, \
+         and these nodes are running on it: {seen}"
     );
     Some(if rival.is_fencing {
         ErrorCode::SplitBrain.with_message(format!(
-            "node {node} is rejecting writes, because {split}. Stop one side; see              docs/runbook.md#two-clusters"
+            "node {node} is rejecting writes, because {split}. Stop one side; see \
+             docs/runbook.md#two-clusters"
         ))
     } else {
         ErrorCode::OtherCluster.with_message(format!(
-            "node {node} is still accepting writes, although {split}. Stop one side; see              docs/runbook.md#two-clusters"
+            "node {node} is still accepting writes, although {split}. Stop one side; see \
+             docs/runbook.md#two-clusters"
         ))
     })
 }
