@@ -106,8 +106,8 @@ impl Serialize for UnreplicatedWrite {
 /// only.
 ///
 /// If the node has been removed, start it once beforehand, so that it learns which writes its peers
-/// have. It then stops by itself, or, after a forced recovery, rejects writes until you stop it.
-/// Otherwise, all of its tentative writes are listed.
+/// have. It then stops by itself, or, if a forced recovery removed it, rejects writes until you stop
+/// it. Otherwise, all of its tentative writes are listed.
 ///
 /// # Errors
 /// Returns a [`StartError`] if the directory is in use, is unreadable, or does not belong to a node

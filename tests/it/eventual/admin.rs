@@ -227,7 +227,9 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
     assert!(matches!(node1.handle().read(()).await, Err(Error::Unavailable(_))));
     assert_eq!(node1.status().have.len(), 1, "it has only the backup");
-    assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
+    let why = node1.why().await;
+    assert_eq!(why.findings[0].cause, Cause::TwoClusters);
+    assert!(why.findings[0].next.contains("from before the restore"), "{why}");
 }
 
 /// Node 2 meets the restored node, and must not copy the state from before the restore from node 3.
