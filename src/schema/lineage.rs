@@ -8,7 +8,8 @@
 //! 2. The exception is a *young* field: the cluster has run a build with the same commands that
 //!    lacked it too, and whose `RELEASE` was no lower. Only a release guard, a new command or a new
 //!    parameter may fill a new field. The guard cannot be active, and replay refuses the other two,
-//!    so it is enough to scan the saved state for values.
+//!    so it is enough to scan the saved state for values. After that rollback, the field stays young
+//!    for later builds on the same node, whose snapshot may still list it.
 //! 3. A build is refused if the state has discarded one of its fields, because other members may
 //!    still have the values.
 //!
@@ -38,6 +39,9 @@ pub(crate) struct FieldHistory {
     added: BTreeMap<String, BTreeSet<Build>>,
     /// The paths of the fields whose values this node has discarded.
     pub(super) discarded: BTreeSet<String>,
+    /// The paths of the young fields that this node has rolled back. No snapshot passes them on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    rolled_back: BTreeSet<String>,
 }
 
 /// The removals and upgrades that `7095c113` and earlier releases inferred. They treat a record
@@ -82,7 +86,7 @@ impl WriterSchema {
 impl SchemaHistory {
     /// Returns the lineage for a state that `writer`, this node's build, saves.
     pub(crate) fn lineage_of(&self, writer: &AppSchema) -> Lineage {
-        let FieldHistory { added, discarded } = self.fields.clone().unwrap_or_default();
+        let FieldHistory { added, discarded, .. } = self.fields.clone().unwrap_or_default();
         Lineage {
             app_version: writer.app_version,
             past: Inferred { gone: discarded, replaced: self.inferred.replaced.clone() },
@@ -142,6 +146,10 @@ impl SchemaHistory {
     }
 
     fn is_young(&self, field: &MissingField, reader: &AppSchema, writer: Option<&Lineage>) -> bool {
+        if self.fields.as_ref().is_some_and(|it| it.rolled_back.contains(&field.path)) {
+            return true;
+        }
+
         let paths = [field.path.clone(), field.written_path()];
         let records = [self.fields.as_ref().map(|it| &it.added), writer.map(|it| &it.added)];
         let mut builds = Vec::<Build>::new();
@@ -164,9 +172,13 @@ impl SchemaHistory {
     /// Records that `reader`, this node's build, continues from a state that `writer` has held.
     pub(crate) fn continue_from(&mut self, reader: &AppSchema, writer: &WriterSchema) {
         let may_lose = self.may_lose(reader);
-        let fields = self.fields.get_or_insert_default();
         let dropped = reader.state.missing_fields(&writer.state).into_iter();
-        fields.discarded.extend(dropped.filter(|it| it.is_in(&may_lose)).map(|it| it.path));
+        let (declared, mut young): (Vec<_>, Vec<_>) = dropped.partition(|it| it.is_in(&may_lose));
+        young.retain(|field| self.is_young(field, reader, writer.lineage.as_ref()));
+
+        let fields = self.fields.get_or_insert_default();
+        fields.discarded.extend(declared.into_iter().map(|it| it.path));
+        fields.rolled_back.extend(young.into_iter().map(|it| it.path));
 
         if let Some(lineage) = &writer.lineage {
             let rename = reader.state.path_translation(&writer.state);
@@ -196,6 +208,7 @@ impl FieldHistory {
     pub(super) fn discard(&mut self, paths: BTreeSet<String>, state: &Schema) {
         self.discarded.extend(paths);
         self.discarded.retain(|path| !state.has_field(path));
+        self.rolled_back.retain(|path| !state.has_field(path));
     }
 }
 

@@ -84,6 +84,18 @@ fn only_a_young_field_is_judged_by_its_values() {
 }
 
 #[test]
+fn upgrade_after_a_rollback_judges_the_snapshot_by_its_values() {
+    let snapshot = saved_by(&[plain(), tipped()]);
+    let next = build::<Plain, u8>(1, &[]);
+
+    let upgraded = history(&[plain(), tipped(), plain(), next.clone()]);
+    assert!(upgraded.fields_at_risk(&next, &snapshot).unwrap().contains(TIPS));
+
+    let mut returned = history(&[plain(), tipped(), plain(), tipped()]);
+    assert!(returned.record_start(&next).rejection_reason(&next, None).is_some());
+}
+
+#[test]
 fn only_the_entry_of_the_reader_declares_a_loss() {
     assert_eq!(scans(&losing(), &saved_by(&[tipped()])), Ok(false));
     assert!(scans(&plain(), &saved_by(&[build::<Tipped, u8>(0, &[TIPS])])).is_err());
