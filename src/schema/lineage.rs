@@ -114,8 +114,9 @@ impl SchemaHistory {
                 "the snapshot lacks the field `{path}`, because an application version has removed \
                  it. This node would give it another value than the members that still have it. \
                  The data is untouched. If that removal is being rolled out, upgrade this node \
-                 next. Otherwise, deploy this logic without the field, or give the field a new \
-                 name. See docs/upgrades.md#roll-back"
+                 next. If only this node ran that version, replace this node. Otherwise, deploy \
+                 this logic without the field, or give the field a new name. See \
+                 docs/upgrades.md#roll-back"
             ));
         }
 
