@@ -82,6 +82,17 @@ async fn write(from: &TcpTransport, to: &Peer) -> Result<(), String> {
     call(from, to, Lane::Client, Kind::Propose).await
 }
 
+/// Like [`write`], on a connection whose secret has been retired. Closing it loses the request in
+/// flight, and the result is then that of the new connection.
+async fn write_while_closing(from: &TcpTransport, to: &Peer) -> Result<(), String> {
+    let request = Message { kind: Kind::Propose, request: 7, body: "x".into() };
+    match from.call(0, to, Lane::Client, request, LONG_TIMEOUT).await {
+        Ok(reply) => rpc::read_reply::<()>(&reply).map_err(|error| error.to_string()),
+        Err(RpcError { error: CallError::NotSent { reason, .. }, .. }) => Err(reason),
+        Err(_lost) => write(from, to).await,
+    }
+}
+
 fn or_plaintext(tls: Tls) -> Tls {
     Tls { allow_plaintext: true, ..tls }
 }
@@ -203,16 +214,21 @@ async fn secret_rotates_without_downtime() {
     let (_node, _service, to) = start_server(from_file(&files[0])).await;
     let (rotating, stale) = (client(from_file(&files[1])), client(Some(old.clone().into())));
     write(&stale, &to).await.unwrap();
-    for step in [[&old, &new], [&new, &old], [&new, &new]] {
+    for (step, retires_old) in [([&old, &new], false), ([&new, &old], false), ([&new, &new], true)]
+    {
         for file in &files {
             put(file, step);
             TokioRuntime::sleep(2 * RELOAD_INTERVAL).await;
-            write(&rotating, &to).await.unwrap();
+            if retires_old {
+                write_while_closing(&rotating, &to).await.unwrap();
+            } else {
+                write(&rotating, &to).await.unwrap();
+            }
             write(&client(from_file(&files[1])), &to).await.unwrap();
         }
     }
     for _ in 0..600 {
-        if write(&stale, &to).await.is_err() {
+        if write_while_closing(&stale, &to).await.is_err() {
             return assert_rejected(write(&stale, &to).await, "a different secret");
         }
         TokioRuntime::sleep(RELOAD_INTERVAL).await;
