@@ -430,6 +430,14 @@ impl RecoveredLog {
             && self.metadata
                 == LogMetadata { initial_app_version, cluster_id, ..LogMetadata::default() }
     }
+
+    /// Returns whether the node has received an operation, or has begun to join. A membership alone
+    /// does not count, because a node adopts one even if its application may not join.
+    pub(crate) fn has_data(&self) -> bool {
+        !self.operations.is_empty()
+            || self.metadata.ceiling != HlcTimestamp(0)
+            || self.metadata.finality != FinalityRecord::default()
+    }
 }
 
 impl OperationLog {
