@@ -182,6 +182,11 @@ impl OperationLog {
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }
 
+    /// Called at startup, in case a crash has interrupted [`Self::save_members`].
+    pub(crate) fn undo_unfinished_removal(&self, members: &EventualMembership) {
+        self.state().outbox.undo_unfinished_removal(&members.ids());
+    }
+
     /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.
     ///
     /// `on_durable` creates the fsync callback, and is called only if there is something to log.

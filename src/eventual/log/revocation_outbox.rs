@@ -292,6 +292,12 @@ impl RevocationOutbox {
         nodes.retain(|node| !after.contains(node));
     }
 
+    /// Gives up the notices of current `members`. An adoption is logged before the membership that
+    /// causes it, so a crash can keep the adoption alone.
+    pub(super) fn undo_unfinished_removal(&mut self, members: &BTreeSet<NodeId>) {
+        self.state.adopted_nodes.retain(|node| !members.contains(node));
+    }
+
     /// Returns whether this node is the successor of `author`, an earlier incarnation of a current
     /// member.
     pub(crate) fn has_adopted(&self, author: ReplicaId) -> bool {

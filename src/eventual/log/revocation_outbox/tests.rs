@@ -90,6 +90,16 @@ fn only_successor_takes_over_unacked_notices() {
     }
 }
 
+/// Seed 1216 of `sim --careless --mode eventual` loses power in the middle of a removal.
+#[test]
+fn unfinished_removal_takes_over_no_notices() {
+    let mut outbox = RevocationOutbox::new(2);
+    change_members(&mut outbox, &[1, 2, 3, 4], &[2, 3]);
+    outbox.undo_unfinished_removal(&[1, 2, 3].into());
+    record(&mut outbox, vec![revoked_response(1, 1, 1, false), revoked_response(4, 1, 2, false)]);
+    assert_eq!(operation_ids(outbox.claim_adopted_notices()), [(4, 1)]);
+}
+
 #[test]
 fn succession_is_transitive() {
     let mut outbox = RevocationOutbox::new(2);
