@@ -92,6 +92,8 @@ async fn start_on_tcp() -> (TcpCluster<Text>, Client<Text>) {
 }
 
 /// A round of evaluations takes about 10 s, so most long polls expire before their query's turn.
+/// A round skips the queries that were evaluated after the last write before it, so three changes
+/// can take six rounds.
 #[tokio::test(start_paused = true)]
 async fn every_watch_is_notified_when_evaluation_is_slow() {
     let cluster = start_in_memory(0).await;
@@ -106,7 +108,7 @@ async fn every_watch_is_notified_when_evaluation_is_slow() {
         }
     });
     let writes = async {
-        for _ in 0..40 {
+        for _ in 0..60 {
             handle.write(1).await.unwrap();
             sleep_secs(1).await;
         }
