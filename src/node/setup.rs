@@ -28,9 +28,7 @@ use crate::{
         admin::{self, AdminListener, AllowedHosts},
         executor::NodeRuntime,
     },
-    runtime::{
-        BoxFuture, Runtime, TokioRuntime, low_priority, platform::host_name, shard_span::ShardSpan,
-    },
+    runtime::{BoxFuture, Runtime, TokioRuntime, platform::host_name, shard_span::ShardSpan},
     state_checks::replay_check::{RebuildCheck, ReplayOptions},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
@@ -425,7 +423,7 @@ impl NodeSetup {
         let mut restore_warning = None;
         if let Some(path) = restore_from.clone() {
             let disk = disk.clone();
-            let restored = low_priority::<R, _>(move || {
+            let restored = R::blocking(move || {
                 let warning = eventual::restore(machine, &path, disk.clone())?;
                 markers::end_restore(&*disk)
                     .map_err(|e| StartError::io("finish the restore", e))?;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    runtime::{Runtime, low_priority, sync::MutexGuard},
+    runtime::{Runtime, sync::MutexGuard},
     status::strong::Member,
     storage::{data_dir, markers},
     strong::{
@@ -58,7 +58,7 @@ impl<R: Runtime> Bootstrap<R> {
         let machine = self.ctx.machine;
         let file = path.clone();
         // Decode the backup on a background thread.
-        let loaded = low_priority::<R, _>(move || match loaded {
+        let loaded = R::blocking(move || match loaded {
             Some(loaded) => Ok(loaded),
             None => LoadedBackup::load(machine, &file),
         });
@@ -87,7 +87,7 @@ impl<R: Runtime> Bootstrap<R> {
         let snapshots = self.snapshots.storage().await.ok_or_else(Error::shut_down)?;
         let copy_from = copy_verbatim.then(|| (path.clone(), fingerprint));
         progress.reset();
-        let built = low_priority::<R, _>(move || {
+        let built = R::blocking(move || {
             snapshots.build_unpublished(
                 state.meta(),
                 ProgressCounting { inner: RestoredState { state, copy_from }, progress },

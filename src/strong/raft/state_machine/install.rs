@@ -22,7 +22,8 @@ impl<R: Runtime> StateMachineStore<R> {
     pub(super) async fn install(&self, file: SnapshotFile) -> io::Result<()> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
-        let read = low_priority::<R, _>(move || {
+        // The node applies nothing meanwhile, so this does not run at low priority.
+        let read = R::blocking(move || {
             // The snapshot was normally decoded (staged) when it was received.
             let staged = state
                 .lock_staged_state()
