@@ -59,7 +59,7 @@ impl TableLease {
     pub(crate) fn expire_if_overdue(&self, current: &Arc<TableStore>) {
         let is_overdue = |leased: &LeasedReader| {
             leased.0.lock().as_ref().is_some_and(|reader| {
-                !Arc::ptr_eq(&reader.store, current) || current.is_overdue(&reader.epoch)
+                !Arc::ptr_eq(&reader.view.store, current) || current.is_overdue(&reader.view.epoch)
             })
         };
         if self.is_abandoned.load(Relaxed) && self.readers.lock().iter().any(is_overdue) {
