@@ -165,7 +165,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            # Allow 128 MiB plus four times the state's size, or a snapshot may get the node OOM-killed.
+            # Allow 176 MiB plus four times the state's size, or a snapshot may get the node OOM-killed.
             requests: { cpu: "1", memory: 1Gi }
             limits: { memory: 1Gi } # No CPU limit: throttling delays heartbeats and causes elections.
           securityContext: *restricted

@@ -28,6 +28,7 @@ mod backoff;
 mod backup;
 mod breaker;
 mod causal;
+mod change_feed;
 mod cluster_tracker;
 mod config;
 mod detector;
@@ -64,7 +65,8 @@ use crate::{
     handle::{
         Handle,
         backend::{Aged, Backend, decode_query_result},
-        watch::{Changes, Watch},
+        changes::Changes,
+        watch::Watch,
     },
     machine::StateMachine,
     runtime::{BoxFuture, Runtime, TokioRuntime},

@@ -59,6 +59,8 @@ pub(super) enum RouteTarget {
     /// Like `Leader`, but only in the cluster with this ID, which owns the request's session. 0
     /// matches any cluster.
     LeaderOf(u64),
+    /// The node that serves this client's change feeds, or else as `Leader`.
+    FeedNode,
     /// The first reachable address.
     Nearest,
     /// In eventual mode, the node that responded last, or else any node that can serve the request.

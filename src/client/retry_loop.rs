@@ -449,6 +449,8 @@ impl<R: Runtime> ClientCore<R> {
                 (Kind::Propose, _) | (_, RouteTarget::AnyNode) => {
                     selector.set_preferred(&to.addr, now);
                 }
+                // A random node is no better for other requests than the first configured one.
+                (_, RouteTarget::FeedNode) => selector.tracker.on_leader_seen(now),
                 (Kind::Read, _) => selector.set_preferred_if_unset(&to.addr, now),
                 _ if request.timeout_policy == TimeoutPolicy::LongPoll => {
                     selector.set_preferred_if_unset(&to.addr, now);

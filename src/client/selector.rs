@@ -61,6 +61,8 @@ pub(super) struct EndpointSelector {
     /// The address to try first: the leader's or, while the leader is unknown, that of a node that
     /// responded. In eventual mode, that of the last node to respond.
     preferred_addr: Option<String>,
+    /// The address that serves this client's change feeds, until a request to it fails.
+    pub(super) feed_addr: Option<String>,
     /// Circuit breakers for addresses to which requests could not be sent.
     unreachable: CircuitBreakers,
     /// Circuit breakers for addresses that accepted a request but did not respond.
@@ -156,6 +158,7 @@ impl EndpointSelector {
             configured_addrs: addrs,
             addr_by_node: BTreeMap::new(),
             preferred_addr: None,
+            feed_addr: None,
             unreachable: CircuitBreakers::default(),
             unresponsive: CircuitBreakers::default(),
             last_response_at: BTreeMap::new(),
@@ -297,9 +300,26 @@ impl EndpointSelector {
     fn preference_order(&self, route: &RouteState) -> impl Iterator<Item = &str> {
         let preferred = match route.target {
             RouteTarget::Nearest => None,
+            RouteTarget::FeedNode => self.feed_addr.as_deref().or(self.preferred_addr.as_deref()),
             _ => self.preferred_addr.as_deref(),
         };
         preferred.into_iter().chain(self.known_addrs())
+    }
+
+    /// Chooses a healthy node for the change feeds, unless they have one. The choice is random, so
+    /// that the feeds of many clients spread over the nodes.
+    pub(super) fn choose_feed_addr(&mut self, random_below: impl FnOnce(u64) -> u64) {
+        if self.feed_addr.is_some() {
+            return;
+        }
+        let healthy = self.known_addrs().filter(|addr| {
+            self.has_no_failures(addr)
+                && !self.detector.is_suspect(addr)
+                && !self.may_be_hidden(addr)
+        });
+        let healthy = Vec::from_iter(healthy);
+        let chosen = usize::try_from(random_below(healthy.len() as u64)).unwrap_or(0);
+        self.feed_addr = healthy.get(chosen).map(|addr| (*addr).to_owned());
     }
 
     /// Returns the configured addresses, followed by the advertised ones.
@@ -432,6 +452,9 @@ impl EndpointSelector {
         now: Duration,
     ) -> RetryAction {
         route.tried.insert(addr.to_owned());
+        if route.target == RouteTarget::FeedNode {
+            self.feed_addr.take_if(|feed_addr| feed_addr == addr);
+        }
         if self.cluster_id(route.target) != self.tracker.cluster_id() {
             // The client has switched clusters, but this request is bound to the old one.
             return RetryAction::Stop;

@@ -185,6 +185,14 @@ pub struct Config {
     /// [forced recovery](crate::EventualNode::recover).
     pub log_keep_bytes: u64,
 
+    /// The memory for the latest commands and their responses, which the [change
+    /// feed](crate::Handle::changes) serves. Strong mode only. Default: 64 MiB.
+    ///
+    /// A consumer that falls further behind loses changes. The default covers a burst of
+    /// [`in_flight_bytes_max`](Self::in_flight_bytes_max). If nothing follows the feed, 0 saves
+    /// this memory.
+    pub feed_keep_bytes: usize,
+
     /// The maximum number of entries in one replication batch. Strong mode only. Default: 4,096.
     pub append_entries_max: u64,
 
@@ -263,6 +271,7 @@ impl Default for Config {
             snapshot_bytes: 64 << 20,
             log_keep_entries: 1_100_000,
             log_keep_bytes: 256 << 20,
+            feed_keep_bytes: 64 << 20,
             append_entries_max: 4_096,
             append_bytes_max: 1 << 20,
             snapshot_chunk_bytes: 16 << 20,

@@ -61,9 +61,11 @@ impl Error {
         }
     }
 
-    /// Returns the number to pass to [`revoked_answers`](crate::EventualNode::revoked_answers), if
-    /// the node could not resume from the number that it was given. The feed then starts at the
-    /// oldest available notice, so notices may be missing or repeated.
+    /// Returns the oldest retained position of a feed that is [`Gone`](Refusal::Gone).
+    ///
+    /// Pass it to [`changes`](crate::Handle::changes) to skip only the lost changes, or to
+    /// [`revoked_answers`](crate::EventualNode::revoked_answers), whose notices may then be missing
+    /// or repeated. It is `None` for a position that this cluster has not reached.
     pub fn resume_from(&self) -> Option<u64> {
         match self.reason()?.note()? {
             Note::ResumeFrom(number) => Some(*number),

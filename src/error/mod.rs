@@ -299,8 +299,8 @@ pub enum Refusal {
     /// altogether.
     Forbidden,
     /// The caller's configuration does not match the cluster. Its mode, encoding, cluster name or
-    /// secret differs, its addresses belong to two clusters, or it sent a command that a newer
-    /// application version has removed.
+    /// secret differs, its addresses belong to two clusters, it sent a command that a newer
+    /// application version has removed, or its types cannot hold a change of the feed.
     Misconfigured,
     /// A member runs a version that does not support the request. Retry after the rolling upgrade
     /// has finished.

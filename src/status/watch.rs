@@ -10,6 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::time::Time;
 
+/// The size of a page of changes, unless the consumer asks for more. One command may exceed it.
+pub(crate) const PAGE_BYTES: usize = 256 << 10;
+
+/// The largest page that a consumer can ask for.
+pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
+
 /// The hash of a watcher's latest result, and the position of the state that produced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WatchCursor {
@@ -38,6 +44,13 @@ pub(crate) struct AppliedCommand {
     pub(crate) time: Time,
     pub(crate) command: Bytes,
     pub(crate) response: Bytes,
+}
+
+impl AppliedCommand {
+    /// The memory that this takes, which is slightly more than its encoded size.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.command.len() + self.response.len() + size_of::<Self>()
+    }
 }
 
 /// Change-feed entries fetched from a peer: all commands from `after` (exclusive) up to the

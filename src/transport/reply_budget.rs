@@ -158,6 +158,12 @@ pub(crate) async fn reserve<R: Runtime>(deadline: R::Instant) -> Result<Charge, 
     }
 }
 
+/// Returns how many more bytes of replies fit into the node's budget.
+pub(crate) fn room_bytes() -> usize {
+    let used = current_account().map_or(0, |account| account.node.bytes.load(SeqCst));
+    NODE_BYTES_MAX.saturating_sub(used)
+}
+
 pub(crate) fn record_result(result: &[u8]) {
     if let Some(account) = current_account() {
         account.last_result_bytes.store(result.len(), SeqCst);

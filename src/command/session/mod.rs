@@ -369,6 +369,13 @@ impl SessionTable {
         self.keys_by_age.get_min().map(|(position, _)| *position)
     }
 
+    /// Returns the position at which a session or a key was last used. Only a later use evicts one,
+    /// so this never decreases.
+    pub(crate) fn last_used(&self) -> Option<u64> {
+        let newest_key = self.keys_by_age.get_max().map(|(position, _)| *position);
+        self.sessions.values().map(|session| session.last_used).chain(newest_key).max()
+    }
+
     /// Returns whether the table contains this session.
     pub(crate) fn contains_session(&self, id: u64) -> bool {
         self.sessions.contains_key(&id)

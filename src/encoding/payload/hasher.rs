@@ -11,13 +11,15 @@
 //!
 //! - Values that serialize identically have the same digest on every machine and in every sixbells
 //!   build, because members compare digests.
-//! - Map order is ignored. Whether list order matters depends on the [`ListOrder`].
+//! - The [`ListOrder`] says whether the order of a list or a map matters.
 
 use std::{any::type_name, cell::Cell, fmt::Display, mem};
 
 use serde::{Serialize, ser};
 
-use super::{field_hashes::FieldHashes, hash_sets::is_hash_set, observed_schema::ObservedSchema};
+use super::{
+    field_hashes::FieldHashes, hash_sets::is_hash_collection, observed_schema::ObservedSchema,
+};
 use crate::{
     encoding::bounded_de::{STACK_BYTES, StackBudget},
     runtime::yield_thread,
@@ -35,13 +37,22 @@ const CRC_THRESHOLD_BYTES: usize = 64;
 /// Odd constants with roughly balanced bits, for [`mix`].
 const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 
-/// Whether the order of a list's elements affects the hash.
+/// Whether the order of a list's elements affects the hash. That of a map's entries does not, except
+/// with [`IgnoredInHashCollections`](Self::IgnoredInHashCollections).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListOrder {
     Significant,
     /// The order is ignored only in hash sets. A value without one hashes as with `Significant`.
     IgnoredInSets,
+    /// Like `IgnoredInSets`, but the order of a map matters too, unless it is a hash map.
+    IgnoredInHashCollections,
     Ignored,
+}
+
+impl ListOrder {
+    fn depends_on_type(self) -> bool {
+        matches!(self, Self::IgnoredInSets | Self::IgnoredInHashCollections)
+    }
 }
 
 /// An error while hashing a value.
@@ -229,7 +240,7 @@ enum HashCollector {
 struct HashingSerializer {
     hash: u64,
     order: ListOrder,
-    /// The type of the value being visited. Tracked only for [`ListOrder::IgnoredInSets`].
+    /// The type of the value being visited. Tracked only if the order depends on it.
     visited_type: Option<&'static str>,
     stack: StackBudget,
     /// The current nesting depth.
@@ -304,7 +315,7 @@ impl HashingSerializer {
     /// tells whether it is a hash set.
     #[inline]
     fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
-        if self.order == ListOrder::IgnoredInSets {
+        if self.order.depends_on_type() {
             self.visited_type = Some(type_name::<T>());
         }
         value.serialize(self)
@@ -312,7 +323,7 @@ impl HashingSerializer {
 
     /// Returns whether the sequence that starts now is a hash set, and records it if so.
     fn detect_hash_set(&mut self) -> bool {
-        let is_set = self.visited_type.is_some_and(is_hash_set);
+        let is_set = self.visited_type.is_some_and(is_hash_collection);
         match &mut self.collector {
             HashCollector::Fields(hashes) => hashes.has_hash_set |= is_set,
             HashCollector::Schema(schema) if is_set => schema.record_kind(ValueKind::UnorderedList),
@@ -420,7 +431,10 @@ impl HashingSerializer {
     fn begin_compound(&mut self, kind: ValueKind) -> Result<CompoundHasher<'_>, DigestError> {
         self.descend()?;
         let is_unordered = match kind {
-            ValueKind::Map => true,
+            ValueKind::Map => {
+                self.order != ListOrder::IgnoredInHashCollections
+                    || self.visited_type.is_some_and(is_hash_collection)
+            }
             ValueKind::List => self.order == ListOrder::Ignored || self.detect_hash_set(),
             _ => false,
         };
@@ -702,7 +716,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), DigestError> {
         // The type name of `I` identifies a hash set even if `visit` saw only a wrapper, such as a
         // lock or a type with a hand-written `Serialize`.
-        if self.order == ListOrder::IgnoredInSets {
+        if self.order.depends_on_type() {
             self.visited_type = Some(type_name::<I>());
         }
         let mut list = self.begin_compound(ValueKind::List)?;
@@ -740,6 +754,21 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
 
     fn serialize_map(self, _len: Option<usize>) -> Result<CompoundHasher<'a>, DigestError> {
         self.begin_compound(ValueKind::Map)
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Result<(), DigestError> {
+        if self.order.depends_on_type() {
+            self.visited_type = Some(type_name::<I>());
+        }
+        let mut map = self.begin_compound(ValueKind::Map)?;
+        for (key, value) in entries {
+            ser::SerializeMap::serialize_entry(&mut map, &key, &value)?;
+        }
+        map.finish();
+        Ok(())
     }
 
     fn serialize_struct(
@@ -838,8 +867,10 @@ impl ser::SerializeMap for CompoundHasher<'_> {
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), DigestError> {
         self.count += 1;
-        // Hash each entry from zero. `serialize_value` adds the result to the sum.
-        self.hasher.hash = 0;
+        if self.is_unordered {
+            // Hash each entry from zero. `serialize_value` adds the result to the sum.
+            self.hasher.hash = 0;
+        }
         self.hasher.visit_child(None, key)
     }
 
@@ -927,6 +958,24 @@ mod tests {
         let sets = || (0..100).collect::<HashSet<i32>>();
         let any = |set| digest(&set, ListOrder::Ignored, usize::MAX).unwrap();
         assert_eq!(any(sets()), any(sets()));
+    }
+
+    #[test]
+    fn watch_hash_ignores_only_the_order_of_hash_collections() {
+        struct InsertionOrder([(u8, u8); 2]);
+        impl Serialize for InsertionOrder {
+            fn serialize<S: ser::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+                out.collect_map(self.0)
+            }
+        }
+        fn hash(value: impl Serialize) -> u64 {
+            digest(&value, ListOrder::IgnoredInHashCollections, usize::MAX).unwrap()
+        }
+
+        assert_ne!(hash(InsertionOrder([(1, 2), (3, 4)])), hash(InsertionOrder([(3, 4), (1, 2)])));
+        let set = || (0..100).collect::<HashSet<i32>>();
+        let map = || Some((0..100).map(|n| (n, set())).collect::<HashMap<_, _>>());
+        assert_eq!(hash(map()), hash(map()));
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub enum Bug {
     AgeIgnored,
     /// A backup uses the local state without waiting for it to be up to date.
     BackupAtOnce,
+    /// A node reports changes as lost without asking its peers for them.
+    ChangesGoneEarly,
     /// A change feed consumer is not notified that some changes are no longer retained.
     ChangesMissed,
     /// A node that fetches missing changes from a peer skips the first one.

@@ -1,38 +1,37 @@
 //! The change feed, which streams applied commands to consumers in log order.
 //!
 //! Changes come from the local in-memory buffer. If they have been evicted, the node asks its
-//! peers, and reports them as lost only if a majority no longer has them. A partitioned node
-//! therefore never reports a loss.
+//! peers. [`missing_changes`](super::missing_changes) decides when they count as lost.
 //!
 //! The buffer is empty after a restart or a snapshot install, so the node backfills it from its
 //! peers. This lets recent changes survive a rolling restart.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use openraft::{Membership, async_runtime::watch::WatchReceiver};
+use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
+use openraft::async_runtime::watch::WatchReceiver;
 
-use super::watch::WatchService;
+use super::{
+    missing_changes::{MissingChanges, Outages, gap},
+    watch::WatchService,
+};
 use crate::{
     command::batch::PROPOSALS_MAX,
-    error::{Error, ErrorCode},
-    handle::watch::missing_changes_error,
+    error::{Error, ErrorCode, Note},
     runtime::{
         Instant, Runtime,
+        sync::Mutex,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    status::{
-        strong::Member,
-        watch::{AppliedCommand, ChangeBackfill},
-    },
+    status::watch::{AppliedCommand, ChangeBackfill, PAGE_BYTES, PAGE_BYTES_MAX},
     strong::{
         context::NodeContext,
-        raft::errors,
-        shared::change_buffer::{ChangeBuffer, end_position},
+        shared::change_buffer::{ChangeBuffer, Evicted, end_position},
     },
     transport::{
         reply_budget,
         rpc::{self, Rpc},
+        wire::{FRAME_BYTES_MAX, HEADER_BYTES},
     },
     types::ids::RequestId,
 };
@@ -45,6 +44,7 @@ pub(crate) struct ChangeFeedService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     watch_service: Arc<WatchService<R>>,
     change_buffer: Arc<ChangeBuffer>,
+    outages: Mutex<Outages>,
 }
 
 impl<R: Runtime> ChangeFeedService<R> {
@@ -57,6 +57,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             ctx: ctx.clone(),
             watch_service: watch_service.clone(),
             change_buffer: change_buffer.clone(),
+            outages: Mutex::default(),
         })
     }
 
@@ -71,37 +72,25 @@ impl<R: Runtime> ChangeFeedService<R> {
         let mut retry_deadline = None;
         loop {
             self.watch_service.check_position_with_retry(request_id, from).await?;
-            let changes = self.wait_for_buffered_changes(from).await;
-            // `NotYet` means that the local buffer lacks these changes, although a peer may have
-            // them.
-            let Err(Error::NotYet(gap)) = changes else { return changes };
+            self.wait_for_commands(from).await?;
+            let evicted = match self.change_buffer.page_after(from, PAGE_BYTES) {
+                Ok(page) => return Ok(page),
+                Err(evicted) => evicted,
+            };
 
             let retry_until = *retry_deadline.get_or_insert_with(new_deadline);
-            // Use the applied membership: right after startup, openraft's metrics may still be
-            // empty.
-            let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
-            match self.fetch_changes_from_peers(&members, request_id, from, new_deadline()).await {
-                Ok(Some(changes)) => return Ok(changes),
+            match self.fetch_from_peers(request_id, from, evicted, new_deadline()).await {
+                Ok(Some(page)) => return Ok(page),
                 // A peer covers this position, but had no new changes before its poll ended.
                 Ok(None) => retry_deadline = None,
-                // Every peer responded, and none has the changes.
-                Err(unreachable) if unreachable.is_empty() => {
-                    return Err(Error::refused(ErrorCode::NoLongerKept, gap.text));
-                }
-                // An unreachable peer may have them, so retry until the deadline.
-                Err(_) if self.ctx.back_off(retry_until).await => {}
-                Err(unreachable) => {
-                    return Err(missing_changes_error(
-                        &gap.text,
-                        &unreachable,
-                        members.nodes().count(),
-                    ));
-                }
+                Err(error) if error.is_retryable() && self.ctx.back_off(retry_until).await => {}
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Handles a long poll for changes. Returns `None` if there are none before the poll ends.
+    /// Handles a long poll for up to `page_bytes` of changes. Returns `None` if there are none before
+    /// the poll ends.
     ///
     /// # Errors
     /// `NotYet` if this node has evicted the changes. The client then tries the other members.
@@ -109,63 +98,59 @@ impl<R: Runtime> ChangeFeedService<R> {
         &self,
         request_id: RequestId,
         from: u64,
+        page_bytes: usize,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let _permit = self.ctx.state.watches.acquire_permit()?;
-        let changes = self
-            .watch_service
-            .long_poll(request_id, from, self.wait_for_buffered_changes(from), deadline)
-            .await;
-        changes.map_err(rpc::stopped_as_not_leader)
+        if self.change_buffer.is_caught_up(from) {
+            // A follower that lags must send its consumers elsewhere, even if it still applies entries.
+            let poll_time = deadline.saturating_duration_since(R::Instant::now());
+            let fresh = Box::pin(self.watch_service.confirm_fresh(request_id, poll_time)).await;
+            fresh.map_err(rpc::stopped_as_not_leader)?;
+        }
+        let commands = self.wait_for_commands(from);
+        let poll = self.watch_service.long_poll(request_id, from, commands, deadline).await;
+        if poll.map_err(rpc::stopped_as_not_leader)?.is_none() {
+            return Ok(None);
+        }
+
+        let page_bytes = page_bytes.min(reply_budget::room_bytes());
+        match self.change_buffer.page_after(from, page_bytes.clamp(PAGE_BYTES, PAGE_BYTES_MAX)) {
+            Ok(page) => ensure_sendable(&page).map(|()| Some(page)),
+            Err(Evicted { oldest }) => Err(Error::NotYet(gap(from, oldest))),
+        }
     }
 
-    /// Fetches changes from the peers on behalf of a client that cannot reach them.
+    /// Looks for changes on all members, on behalf of a client that cannot reach them.
     pub(crate) async fn handle_changes_from_peers(
         &self,
         request_id: RequestId,
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
+        // Behind a load balancer, the client may not have asked this node yet.
+        let Err(evicted) = self.change_buffer.page_after(from, 0) else {
+            return self.handle_changes(request_id, from, PAGE_BYTES, deadline).await;
+        };
+
         let _permit = self.ctx.state.watches.acquire_permit()?;
         let _charge = reply_budget::reserve::<R>(deadline).await?;
-        let now = R::Instant::now();
-        let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
         // Use half of the time, so that the client gets a response even if a peer hangs.
+        let now = R::Instant::now();
         let deadline = now + deadline.saturating_duration_since(now) / 2;
-        let changes = self.fetch_changes_from_peers(&members, request_id, from, deadline).await;
-        let message = format!(
-            "changes from position {from} are no longer kept. To continue, read the current \
-             state again"
-        );
-        changes.map_err(|unreachable| {
-            missing_changes_error(&message, &unreachable, members.nodes().count())
-        })
+        self.fetch_from_peers(request_id, from, evicted, deadline).await
     }
 
-    /// Waits until the local buffer has changes after position `from`. Fails with `NotYet` if they
-    /// have been evicted.
-    async fn wait_for_buffered_changes(&self, from: u64) -> Result<Vec<AppliedCommand>, Error> {
-        let mut applied = self.ctx.watch_applied();
+    /// Waits until this node has applied a command after position `from`.
+    async fn wait_for_commands(&self, from: u64) -> Result<(), Error> {
         loop {
+            let changed = self.change_buffer.changed.notified();
+            let may_have_stopped = self.ctx.state.watches.may_be_stale.notified();
             self.ctx.ensure_running()?;
-            match self.change_buffer.page_after(from) {
-                Ok(next) if next.is_empty() => {
-                    applied
-                        .changed()
-                        .await
-                        .map_err(|_closed| Error::Stopped(errors::SHUT_DOWN.into()))?;
-                }
-                Ok(next) => return Ok(next),
-                Err(oldest) => {
-                    return Err(Error::NotYet(
-                        format!(
-                            "changes from position {from} are no longer kept (the oldest available \
-                         position is {oldest}). To continue, read the current state again"
-                        )
-                        .into(),
-                    ));
-                }
+            if !self.change_buffer.is_caught_up(from) {
+                return Ok(());
             }
+            select(pin!(changed), pin!(may_have_stopped)).await;
         }
     }
 
@@ -181,7 +166,8 @@ impl<R: Runtime> ChangeFeedService<R> {
             .last_applied
             .as_ref()
             .map(|id| end_position(id.index));
-        self.change_buffer.page_before(last_position).filter(|_| applied >= Some(last_position))
+        let page = self.change_buffer.page_before(last_position)?;
+        (applied >= Some(last_position) && ensure_sendable(&page.commands).is_ok()).then_some(page)
     }
 
     /// Backfills the change buffer from the peers each time it is reset.
@@ -227,33 +213,59 @@ impl<R: Runtime> ChangeFeedService<R> {
         all_responded
     }
 
-    /// Polls all peers for changes and returns the first successful response. If there is none, the
-    /// error lists the peers that did not respond.
-    async fn fetch_changes_from_peers(
+    /// Polls all peers for the changes that this node has evicted, and returns the first successful
+    /// response.
+    async fn fetch_from_peers(
         &self,
-        members: &Membership<u64, Member>,
         request_id: RequestId,
         from: u64,
+        Evicted { oldest }: Evicted,
         deadline: R::Instant,
-    ) -> Result<Option<Vec<AppliedCommand>>, Vec<u64>> {
+    ) -> Result<Option<Vec<AppliedCommand>>, Error> {
+        // Use the applied membership: right after startup, openraft's metrics may still be empty.
+        let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
         // Injected bug `ChangesSkipped`: skip one entry's changes.
         let skipped = if !bug_injected(Bug::ChangesSkipped) { 0 } else { PROPOSALS_MAX as u64 };
         let request = rpc::Changes { from: from + skipped }.with_header(request_id);
-        let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
+        // Injected bug `ChangesGoneEarly`: ask no peer.
+        let peers = members.nodes().filter(|(node, _)| {
+            **node != self.ctx.identity.node && !bug_injected(Bug::ChangesGoneEarly)
+        });
         let mut responses: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
                 let reply = self.ctx.send_to_member(*node, member, request.clone(), deadline).await;
                 (*node, reply.and_then(|reply| rpc::Changes::read_reply(&reply)))
             })
             .collect();
-        let mut unreachable = Vec::new();
+
+        let member_count = members.nodes().count();
+        let mut missing = MissingChanges { from, oldest, unreachable: Vec::new(), member_count };
         while let Some((node, changes)) = responses.next().await {
-            match changes {
-                Ok(changes) => return Ok(changes),
-                Err(Error::NotYet(_) | Error::Refused(_)) => {}
-                Err(_) => unreachable.push(node),
+            if !matches!(changes, Ok(_) | Err(Error::NotYet(_) | Error::Refused(_))) {
+                missing.unreachable.push(node);
+                continue;
             }
+            self.outages.lock().on_response(node);
+            let Err(gap) = changes else { return changes };
+            missing.oldest = missing.oldest.min(gap.resume_from().unwrap_or(u64::MAX));
         }
-        Err(unreachable)
+        let now = Duration::from_micros(self.ctx.uptime.now_us());
+        Err(self.outages.lock().on_failure(&missing, now))
+    }
+}
+
+/// Fails if `page` is a single change that does not fit in a message.
+fn ensure_sendable(page: &[AppliedCommand]) -> Result<(), Error> {
+    match page {
+        [change] if change.size_bytes() + HEADER_BYTES > FRAME_BYTES_MAX => {
+            let text = format!(
+                "the next change is larger than the {} MiB message limit, so it cannot be sent. \
+                 Read the current state again, or skip that change",
+                FRAME_BYTES_MAX >> 20
+            );
+            let reason = ErrorCode::NoLongerKept.with_message(text);
+            Err(Error::Refused(reason.with_note(Note::ResumeFrom(change.position))))
+        }
+        _ => Ok(()),
     }
 }

@@ -250,7 +250,7 @@ impl<R: Runtime> WatchEvaluator<R> {
 
     /// Evaluates one query, notifies the watchers whose result is out of date, and parks the rest.
     async fn evaluate(&self, mut evaluation: Evaluation) -> Found {
-        let Evaluation { query, watchers } = &mut evaluation;
+        let Evaluation { query, watchers, .. } = &mut evaluation;
         if watchers.is_empty() {
             return Found::NoChange;
         }
@@ -267,15 +267,34 @@ impl<R: Runtime> WatchEvaluator<R> {
                 let outdated =
                     watchers.extract_if(.., |watcher| watcher.cursor.is_superseded_by(cursor));
                 let outdated = outdated.collect();
-                self.watches().park(evaluation, Some(cursor));
-                notify(outdated, Ok(WatchEvent { cursor, query_result })).await;
+                self.deliver(evaluation, outdated, Ok(WatchEvent { cursor, query_result })).await;
                 Found::Change
             }
             Err(error) => {
                 let failed = mem::take(watchers);
-                self.watches().park(evaluation, None);
-                notify(failed, Err(error)).await;
+                self.deliver(evaluation, failed, Err(error)).await;
                 Found::NoChange
+            }
+        }
+    }
+
+    /// Parks `evaluation`, and sends its `outcome` to the `recipients`.
+    async fn deliver(
+        &self,
+        mut evaluation: Evaluation,
+        recipients: Vec<Watcher>,
+        outcome: Result<WatchEvent, Error>,
+    ) {
+        if recipients.iter().any(|watcher| watcher.sender.is_closed()) {
+            evaluation.missed = Some(outcome.clone());
+        }
+        self.watches().park(evaluation, outcome.as_ref().ok().map(|event| event.cursor));
+
+        for (count, watcher) in (1..).zip(recipients) {
+            // A send fails if its watcher was cancelled, which is harmless.
+            drop(watcher.sender.send(outcome.clone()));
+            if count % NOTIFY_BATCH == 0 {
+                yield_now().await;
             }
         }
     }
@@ -294,16 +313,6 @@ impl<R: Runtime> WatchEvaluator<R> {
             while self.watches().prune(&mut pass) {
                 R::sleep(4 * SLEEP_MIN).await;
             }
-        }
-    }
-}
-
-async fn notify(watchers: Vec<Watcher>, event: Result<WatchEvent, Error>) {
-    for (count, watcher) in (1..).zip(watchers) {
-        // A send fails if its watcher was cancelled, which is harmless.
-        drop(watcher.sender.send(event.clone()));
-        if count % NOTIFY_BATCH == 0 {
-            yield_now().await;
         }
     }
 }

@@ -7,41 +7,49 @@
 //!
 //! - A consumer never skips a command. Reading from an evicted position is an error.
 //! - A command that was retried is delivered once.
-//! - The buffer holds at most [`CAPACITY_BYTES`], unless a single entry is larger.
+//! - Entries without commands are not buffered, so timers neither evict a position nor wake a
+//!   consumer.
+//! - The buffer holds at most `Config::feed_keep_bytes`, unless a single entry is larger.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::INDEX_BUMP;
 use crate::{
     command::{
         applier::Outcome,
-        batch::{PROPOSALS_MAX, ProposalBatch, position},
+        batch::{POSITION_BITS, PROPOSALS_MAX, ProposalBatch, position},
     },
     runtime::{
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    status::watch::{AppliedCommand, ChangeBackfill},
-    types::time::Time,
+    status::watch::{AppliedCommand, ChangeBackfill, PAGE_BYTES},
+    types::{ids::LogIndex, time::Time},
 };
-
-/// The buffer's capacity, including commands, responses and overhead.
-const CAPACITY_BYTES: usize = 16 << 20;
 
 /// The estimated memory overhead of one entry.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
-/// The maximum size of one page of changes. A single command may exceed it.
-const PAGE_BYTES: usize = 1 << 18;
-
 /// The most recently applied commands, in log order.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ChangeBuffer {
     inner: Mutex<ChangeBufferInner>,
+    /// The limit on commands, responses and overhead.
+    capacity_bytes: usize,
+    /// Notifies all waiters when a command is added, or the buffer is reset.
+    pub(crate) changed: Notify,
     /// Notified when the buffer is reset and needs a backfill.
     pub(crate) needs_backfill: Notify,
+}
+
+/// The commands that a consumer needs have been evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Evicted {
+    /// The oldest position that can still be read from.
+    pub(crate) oldest: u64,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +78,11 @@ pub(crate) fn end_position(index: u64) -> u64 {
     position(index, PROPOSALS_MAX - 1)
 }
 
+/// Whether a restore or a forced recovery lies between two positions.
+pub(crate) fn spans_index_bump(earlier: u64, later: u64) -> bool {
+    (later >> POSITION_BITS).saturating_sub(earlier >> POSITION_BITS) >= INDEX_BUMP
+}
+
 impl BufferedEntry {
     /// The estimated memory use of this entry.
     fn bytes(&self) -> usize {
@@ -78,19 +91,25 @@ impl BufferedEntry {
         ENTRY_OVERHEAD_BYTES + self.batch.bytes().len() + responses.sum::<usize>()
     }
 
-    /// The entry's applied commands, without internal operations, retries and skipped commands.
+    /// Returns the response of the `nth` proposal, unless that is an internal operation, a retry or a
+    /// skipped command.
+    fn response(&self, nth: usize) -> Option<&Bytes> {
+        let outcome @ Outcome::Response(response) = self.outcomes.get(nth)? else { return None };
+        let is_retry = self.duplicate_positions.binary_search(&position(self.index, nth)).is_ok();
+        (!is_retry && !outcome.is_skipped()).then_some(response)
+    }
+
+    fn has_commands(&self) -> bool {
+        (0..self.outcomes.len()).any(|nth| self.response(nth).is_some())
+    }
+
     fn commands(&self) -> Vec<AppliedCommand> {
-        let outcomes = self.batch.proposals().zip(&self.outcomes).enumerate();
-        let commands = outcomes.filter_map(|(nth, (proposal, outcome))| {
-            let position = position(self.index, nth);
-            let Outcome::Response(response) = outcome else { return None };
-            let command = || Bytes::copy_from_slice(proposal.command());
-            let is_original = !self.duplicate_positions.contains(&position);
-            (is_original && !outcome.is_skipped()).then(|| AppliedCommand {
-                position,
+        let commands = self.batch.proposals().enumerate().filter_map(|(nth, proposal)| {
+            Some(AppliedCommand {
+                position: position(self.index, nth),
                 time: self.time,
-                command: command(),
-                response: response.clone(),
+                response: self.response(nth)?.clone(),
+                command: proposal.bytes().slice_ref(proposal.command()),
             })
         });
         let mut commands: Vec<_> = commands.collect();
@@ -103,18 +122,16 @@ impl BufferedEntry {
     }
 }
 
-/// The memory used by a command, which also approximates its encoded size.
-fn size_bytes(applied: &AppliedCommand) -> usize {
-    applied.command.len() + applied.response.len() + size_of::<AppliedCommand>()
-}
-
 /// Takes one page of commands. Also returns the position of the first that did not fit.
-fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedCommand>, Option<u64>) {
+fn take_page(
+    commands: impl Iterator<Item = AppliedCommand>,
+    page_bytes: usize,
+) -> (Vec<AppliedCommand>, Option<u64>) {
     let mut page = Vec::new();
     let mut bytes = 0;
     for applied in commands {
-        bytes += size_bytes(&applied);
-        if bytes > PAGE_BYTES && !page.is_empty() {
+        bytes += applied.size_bytes();
+        if bytes > page_bytes && !page.is_empty() {
             return (page, Some(applied.position));
         }
         page.push(applied);
@@ -123,14 +140,32 @@ fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedComm
 }
 
 impl ChangeBuffer {
-    /// Clears the buffer, which will continue with the entry that follows index `after_index`.
-    pub(crate) fn reset(&self, after_index: Option<u64>) {
-        // Injected bug `ChangesMissed`: hide the gap from consumers.
-        let after_index = if !bug_injected(Bug::ChangesMissed) { after_index } else { None };
-        *self.lock() = ChangeBufferInner {
-            start_after_position: after_index.map_or(0, end_position),
-            ..ChangeBufferInner::default()
+    pub(crate) fn new(capacity_bytes: usize) -> Self {
+        Self {
+            inner: Mutex::default(),
+            capacity_bytes,
+            changed: Notify::new(),
+            needs_backfill: Notify::new(),
+        }
+    }
+
+    /// Clears the buffer, which will continue after a snapshot that ends at `snapshot_index`. The
+    /// snapshot has no command after the position `last_command`.
+    pub(crate) fn reset(&self, snapshot_index: LogIndex, last_command: Option<u64>) {
+        let snapshot_end = end_position(snapshot_index);
+        let last_command = last_command.map_or(0, |last| end_position(last >> POSITION_BITS));
+        let start_after_position = if bug_injected(Bug::ChangesMissed) {
+            // Injected bug: hide the gap from consumers.
+            0
+        } else if spans_index_bump(last_command, snapshot_end) {
+            // A consumer of the former cluster may have seen commands that this one lacks.
+            snapshot_end
+        } else {
+            last_command.min(snapshot_end)
         };
+
+        *self.lock() = ChangeBufferInner { start_after_position, ..ChangeBufferInner::default() };
+        self.changed.notify_waiters();
         self.needs_backfill.notify_one();
     }
 
@@ -144,30 +179,47 @@ impl ChangeBuffer {
         duplicates: Vec<u64>,
     ) {
         let entry = BufferedEntry { index, time, batch, outcomes, duplicate_positions: duplicates };
+        if !entry.has_commands() {
+            return;
+        }
+
         let mut inner = self.lock();
         inner.bytes += entry.bytes();
         inner.entries.push_back(entry);
-        while inner.bytes > CAPACITY_BYTES
+        while inner.bytes > self.capacity_bytes
             && let Some(old) = inner.backfilled.pop_front()
         {
-            inner.bytes -= size_bytes(&old);
+            inner.bytes -= old.size_bytes();
             inner.start_after_position = old.position;
         }
-        while inner.bytes > CAPACITY_BYTES && inner.entries.len() > 1 {
-            let Some(old) = inner.entries.pop_front() else { return };
+        while inner.bytes > self.capacity_bytes
+            && inner.entries.len() > 1
+            && let Some(old) = inner.entries.pop_front()
+        {
             inner.bytes -= old.bytes();
             inner.start_after_position = end_position(old.index);
         }
+        drop(inner);
+        self.changed.notify_waiters();
     }
 
-    /// Returns the page of commands after position `after_position`.
-    ///
-    /// # Errors
-    /// The oldest available position, if the commands have been evicted.
-    pub(crate) fn page_after(&self, after_position: u64) -> Result<Vec<AppliedCommand>, u64> {
+    /// Whether a consumer at `position` has seen every command that this node has applied.
+    pub(crate) fn is_caught_up(&self, position: u64) -> bool {
+        let inner = self.lock();
+        let newest = inner.entries.back().map(|entry| end_position(entry.index));
+        let newest = newest.or_else(|| Some(inner.backfilled.back()?.position));
+        position >= newest.unwrap_or(inner.start_after_position)
+    }
+
+    /// Returns up to `page_bytes` of the commands after position `after_position`.
+    pub(crate) fn page_after(
+        &self,
+        after_position: u64,
+        page_bytes: usize,
+    ) -> Result<Vec<AppliedCommand>, Evicted> {
         let inner = self.lock();
         if after_position < inner.start_after_position {
-            return Err(inner.start_after_position);
+            return Err(Evicted { oldest: inner.start_after_position });
         }
         let first =
             inner.entries.partition_point(|entry| end_position(entry.index) <= after_position);
@@ -176,7 +228,8 @@ impl ChangeBuffer {
             .backfilled
             .range(inner.backfilled.partition_point(|old| old.position <= after_position)..)
             .cloned();
-        Ok(take_page(backfilled.chain(next).filter(|applied| applied.position > after_position)).0)
+        let unread = backfilled.chain(next).filter(|applied| applied.position > after_position);
+        Ok(take_page(unread, page_bytes).0)
     }
 
     /// Returns the page of commands that ends at `last_position`, or `None` if they have been
@@ -194,7 +247,7 @@ impl ChangeBuffer {
             newer.chain(older.rev().cloned()).filter(|applied| applied.position <= last_position);
         // Fill the page from newest to oldest. It then starts after the first command that did not
         // fit, or else where the buffer starts.
-        let (mut commands, first_omitted) = take_page(all);
+        let (mut commands, first_omitted) = take_page(all, PAGE_BYTES);
         commands.reverse();
         let after = first_omitted.unwrap_or(inner.start_after_position);
         (inner.start_after_position < last_position).then_some(ChangeBackfill { after, commands })
@@ -204,7 +257,7 @@ impl ChangeBuffer {
     /// missing, or the buffer has no room for another page.
     pub(crate) fn backfill_position(&self) -> Option<u64> {
         let inner = self.lock();
-        (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
+        (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= self.capacity_bytes)
             .then_some(inner.start_after_position)
     }
 
@@ -219,7 +272,7 @@ impl ChangeBuffer {
         if inner.start_after_position == last_position && after < last_position {
             inner.start_after_position = after;
             for applied in commands.into_iter().rev() {
-                inner.bytes += size_bytes(&applied);
+                inner.bytes += applied.size_bytes();
                 inner.backfilled.push_front(applied);
             }
         }
@@ -235,6 +288,8 @@ mod tests {
     use super::*;
     use crate::command::proposal::{Proposal, ProposalKind};
 
+    const CAPACITY_BYTES: usize = 4 << 20;
+
     fn push_entry(buffer: &ChangeBuffer, index: u64, commands: &[&[u8]], duplicates: Vec<u64>) {
         let origin = |sequence| ProposalKind::Session { session_id: 1, sequence, retry_floor: 0 };
         let proposals: Vec<_> =
@@ -246,13 +301,13 @@ mod tests {
     }
 
     fn read_page(buffer: &ChangeBuffer, from: u64) -> Result<Vec<(u64, Bytes)>, u64> {
-        let applied = buffer.page_after(from)?;
+        let applied = buffer.page_after(from, PAGE_BYTES).map_err(|evicted| evicted.oldest)?;
         Ok(applied.into_iter().map(|applied| (applied.position, applied.command)).collect())
     }
 
     #[test]
     fn commands_are_delivered_in_order_and_once() {
-        let buffer = ChangeBuffer::default();
+        let buffer = ChangeBuffer::new(CAPACITY_BYTES);
         push_entry(&buffer, 1, &[b"a", b"b"], Vec::new());
         push_entry(&buffer, 2, &[b"a", b"c"], vec![position(2, 0)]);
         let all = [(position(1, 0), "a"), (end_position(1), "b"), (end_position(2), "c")];
@@ -266,10 +321,11 @@ mod tests {
     /// Recent positions must remain readable after a snapshot and a rolling restart.
     #[test]
     fn restarted_node_backfills_from_peer() {
-        let (peer, restarted) = (ChangeBuffer::default(), ChangeBuffer::default());
+        let (peer, restarted) =
+            (ChangeBuffer::new(CAPACITY_BYTES), ChangeBuffer::new(CAPACITY_BYTES));
         let long = vec![0; PAGE_BYTES / 2];
         (1..=5).for_each(|index| push_entry(&peer, index, &[b"a", &long], Vec::new()));
-        restarted.reset(Some(4));
+        restarted.reset(4, Some(position(4, 1)));
         push_entry(&restarted, 5, &[b"a", &long], Vec::new());
         while let Some(last_position) = restarted.backfill_position() {
             restarted.prepend(last_position, peer.page_before(last_position).unwrap());
@@ -288,17 +344,40 @@ mod tests {
     /// A lagging consumer gets an error instead of silently skipping commands.
     #[test]
     fn reading_evicted_position_is_an_error() {
-        let buffer = ChangeBuffer::default();
+        let buffer = ChangeBuffer::new(CAPACITY_BYTES);
         let large = vec![0; CAPACITY_BYTES / 3];
         (1..=4).for_each(|index| push_entry(&buffer, index, &[&large], Vec::new()));
         assert_eq!(read_page(&buffer, end_position(1)), Err(end_position(2)));
-        assert_eq!(
-            buffer.page_after(end_position(2)).map(|page| page.len()),
-            Ok(1),
-            "one per page"
-        );
-        buffer.reset(Some(9));
+        let count = |bytes| buffer.page_after(end_position(2), bytes).map(|page| page.len());
+        assert_eq!((count(PAGE_BYTES), count(CAPACITY_BYTES)), (Ok(1), Ok(2)));
+        buffer.reset(9, Some(position(9, 0)));
         assert_eq!(read_page(&buffer, end_position(4)), Err(end_position(9)));
         assert_eq!(read_page(&buffer, end_position(9)), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn entries_without_commands_neither_evict_nor_wake() {
+        let buffer = ChangeBuffer::new(1_000);
+        push_entry(&buffer, 1, &[b"a"], Vec::new());
+        let changed = buffer.changed.notified();
+        (2..100).for_each(|index| push_entry(&buffer, index, &[], Vec::new()));
+        push_entry(&buffer, 100, &[b"a"], vec![position(100, 0)]);
+
+        assert!(futures_util::FutureExt::now_or_never(changed).is_none());
+        assert!(buffer.is_caught_up(end_position(1)) && !buffer.is_caught_up(0));
+        assert_eq!(read_page(&buffer, 0), Ok(vec![(end_position(1), "a".into())]));
+    }
+
+    #[test]
+    fn position_after_the_last_command_survives_a_snapshot_but_not_a_restore() {
+        let buffer = ChangeBuffer::new(CAPACITY_BYTES);
+        buffer.reset(90, Some(position(7, 3)));
+        assert_eq!(read_page(&buffer, end_position(7)), Ok(Vec::new()));
+        assert_eq!(read_page(&buffer, position(7, 2)), Err(end_position(7)));
+
+        for last_command in [Some(position(7, 3)), None] {
+            buffer.reset(7 + INDEX_BUMP, last_command);
+            assert_eq!(read_page(&buffer, end_position(8)), Err(end_position(7 + INDEX_BUMP)));
+        }
     }
 }

@@ -101,10 +101,10 @@ EVENTS = [back_up, restart_one_by_one, back_up, replace_a_volume, back_up, excee
 
 
 def run_with_limits(seconds: int) -> None:
-    # The sizing rule of docs/deploy.md: 128 MiB plus four times the state. The state is `keys_max`
+    # The sizing rule of docs/deploy.md: 176 MiB plus four times the state. The state is `keys_max`
     # idempotency keys of about 160 bytes, and an account of about 100 bytes for each payment.
     payments = seconds * PAYMENTS_PER_SECOND + BURST_CALLERS * PAYMENTS_PER_CALLER
-    start_with_limits(cpus=0.25, memory_mib=128 + math.ceil(4 * (100_000 * 160 + payments * 100) / 2**20))
+    start_with_limits(cpus=0.25, memory_mib=176 + math.ceil(4 * (100_000 * 160 + payments * 100) / 2**20))
 
     started = time.monotonic()
     with memory_kills() as killed, paying(clients=8, per_second=PAYMENTS_PER_SECOND) as load:

@@ -4,6 +4,7 @@ mod clients;
 mod definite_errors;
 mod embedding;
 mod failover;
+mod feeds;
 mod guest;
 mod http;
 mod json_oracle;

@@ -10,13 +10,14 @@ use std::{
 use futures_util::future::{Either, join_all, select};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Change, Config, Error, ErrorCode, Node, Refusal, StateMachine, Watch,
+    Change, Client, ClientConfig, Config, Error, ErrorCode, MemoryCluster, Node, Refusal,
+    StateMachine, Watch,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
 use crate::support::{
-    Cluster, Command, Hosts, Ledger, addr, assert_refused, assert_refused_with, eventually,
-    sleep_secs, with_retries,
+    Cluster, Command, Hosts, Ledger, TcpCluster, addr, assert_refused, assert_refused_with,
+    eventually, sleep_secs, with_retries,
 };
 
 const KEY: u64 = 7;
@@ -395,4 +396,53 @@ async fn client_feeds_progress_if_calls_are_cancelled_within_a_round_trip() {
     assert_eq!(next_despite_cancellation(async || watch.next().await).await, 2);
     let change = next_despite_cancellation(async || changes.next().await).await;
     assert_eq!(change.position, watch.position());
+}
+
+/// Has a query that takes as many milliseconds as its value, and a command with a large response.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Costly(u64);
+
+#[sixbells::state_machine]
+impl Costly {
+    pub(crate) fn set(&mut self, millis: u64) {
+        self.0 = millis;
+    }
+
+    pub(crate) fn produce(&mut self, mebibytes: usize) -> bytes::Bytes {
+        vec![0; mebibytes << 20].into()
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        std::thread::sleep(Duration::from_millis(self.0));
+        self.0
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: run by .ci/run"]
+async fn watch_delivers_a_result_that_outlasts_its_poll() {
+    let mut cluster = TcpCluster::<Costly>::new(3);
+    cluster.start_all(&|builder| builder).await;
+    let client = Client::<Costly>::connect(&cluster.addrs, ClientConfig::default()).await.unwrap();
+    let mut watch = CostlyHandle::from(client).get().watch();
+    assert_eq!(with_retries(async || watch.next().await).await, 0);
+
+    // A node holds a poll for 4 s.
+    CostlyHandle::from(cluster.client().await).set(4_200).await.unwrap();
+    let next = with_retries(async || watch.next().await);
+    let next = tokio::time::timeout(Duration::from_mins(1), next).await;
+    assert_eq!(next, Ok(4_200));
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_that_is_too_large_to_send_can_be_skipped() {
+    let cluster = MemoryCluster::<Costly>::start().await.unwrap();
+    let costly = CostlyHandle::from(cluster.node(cluster.leader().await.unwrap()).handle());
+    costly.produce(33).await.unwrap();
+    costly.set(0).await.unwrap();
+
+    let error = cluster.client().changes(0).next().await.map(drop).unwrap_err();
+    assert_eq!(error.refusal(), Some(Refusal::Gone), "{error}");
+    let next = cluster.client().changes(error.resume_from().unwrap()).next().await.unwrap();
+    assert_matches!(next.command, CostlyCommand::Set { millis: 0 });
 }

@@ -1,11 +1,11 @@
-//! Tests the warnings for an older build that reads a newer build's backup or change feed.
+//! Tests an older build that reads a newer build's backup or change feed.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
-use sixbells::{Config, Why};
-use tempfile::{NamedTempFile, TempDir};
+use sixbells::{Config, Refusal, Why};
+use tempfile::TempDir;
 
-use crate::support::{Cluster, Hosts, PausedRuntime, logging, wait_for_why, with_retries};
+use crate::support::{Cluster, Hosts, PausedRuntime, wait_for_why, with_retries};
 
 pub(super) mod old {
     #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -34,6 +34,10 @@ pub(super) mod new {
         pub(crate) fn delete(&mut self, id: u64, through: Option<u64>) {
             self.deleted.extend(id..=through.unwrap_or(id));
             self.requests += 1;
+        }
+
+        pub(crate) fn clear(&mut self) {
+            self.deleted.clear();
         }
     }
 }
@@ -88,19 +92,19 @@ async fn why_reports_a_field_that_an_eventual_restore_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn change_feed_warns_once_about_a_dropped_parameter() {
-    let log = NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
-    let _guard = tracing::dispatcher::set_default(&logging::isolated(subscriber));
+async fn change_feed_refuses_a_dropped_parameter_or_an_unknown_method() {
     let (cluster, mailbox) = start_newer_build().await;
-    let client = cluster.client::<old::Mailbox>();
-    let mut changes = client.changes(0);
+    mailbox.delete(0, None).await.unwrap();
+    mailbox.delete(0, Some(0)).await.unwrap();
+    mailbox.clear().await.unwrap();
+    let mut current = cluster.client::<new::Mailbox>().changes(0);
+    let old = cluster.client::<old::Mailbox>();
+    old.changes(0).next().await.expect("`None` is no loss");
 
-    for (through, warnings) in [(None, 0), (Some(0), 1), (Some(9), 1)] {
-        mailbox.delete(0, through).await.unwrap();
-        changes.next().await.unwrap();
-
-        let text = fs::read_to_string(log.path()).unwrap();
-        assert_eq!(text.matches("Delete.through`").count(), warnings, "after {through:?}");
+    for cause in ["Delete.through`", "Clear"] {
+        let error = old.changes(current.next().await.unwrap().position).next().await.unwrap_err();
+        assert_eq!(error.refusal(), Some(Refusal::Misconfigured));
+        let text = error.to_string();
+        assert!(text.contains(cause) && text.contains("Upgrade this consumer"), "{text}");
     }
 }

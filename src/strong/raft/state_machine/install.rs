@@ -156,8 +156,9 @@ impl<R: Runtime> StateMachineStore<R> {
         new_state: ReplicatedState<R>,
         skip_through_index: Option<u64>,
     ) -> io::Result<()> {
+        let last_command = new_state.applier().last_command_bound();
         let old = self.state.replace(new_state, skip_through_index)?;
-        self.shared.change_buffer.reset(file.meta.last.map(|last| last.index));
+        self.shared.change_buffer.reset(file.meta.last.map_or(0, |last| last.index), last_command);
         spawn::<R>(async move { drop(low_priority::<R, _>(move || drop(old)).await) });
         self.shared.warnings.clear(WarningKind::Undecodable);
         self.snapshots.spawn_gc::<R>();

@@ -2,7 +2,7 @@
 //!
 //! A *watcher* waits for the result of a query to change. Its *cursor* holds the log position and
 //! hash of the last result that it saw. Watchers are grouped by query, so that each query is
-//! evaluated once for the whole group. Only cursors are stored, not query results.
+//! evaluated once for the whole group. A result is stored only if it has missed a watcher.
 //!
 //! The registry hands out queries for [`Evaluation`] in three ways:
 //!
@@ -14,6 +14,7 @@
 //!
 //! - A pass that finds no watcher for a query forgets its cursor, so the next watcher makes it due.
 //!   A watcher that is between two long polls thus misses neither a round nor a wake.
+//! - An evaluation that outlasts a long poll delivers its result to the next poll.
 //! - No method visits all queries. The node's Raft tasks would wait meanwhile.
 //! - One task evaluates and prunes, so no pass meets a query whose watchers are being evaluated.
 
@@ -79,6 +80,8 @@ struct WatcherGroup {
     wake_keys: Vec<u64>,
     /// The cursor from the last evaluation, unless a pass has skipped the query since.
     latest_cursor: Option<WatchCursor>,
+    /// The outcome of the last evaluation, if a watcher's poll had ended by then.
+    missed: Option<Result<WatchEvent, Error>>,
     is_due: bool,
     /// Whether the last `prune` left the group empty, and no watcher has been added since.
     is_unused: bool,
@@ -120,6 +123,14 @@ struct Wake {
 pub(crate) struct Evaluation {
     pub(crate) query: Bytes,
     pub(crate) watchers: Vec<Watcher>,
+    /// An outcome that came too late for a watcher, which is likely to poll again.
+    pub(crate) missed: Option<Result<WatchEvent, Error>>,
+}
+
+impl Evaluation {
+    fn new(query: Bytes, watchers: Vec<Watcher>) -> Self {
+        Self { query, watchers, missed: None }
+    }
 }
 
 impl Default for WatchRegistry {
@@ -231,7 +242,7 @@ impl WatchRegistry {
         let (query, group) =
             queries.groups.range_mut::<Bytes, _>((round.from.as_ref(), Unbounded)).next()?;
         round.from = Excluded(query.clone());
-        Some(Evaluation { query: query.clone(), watchers: group.take_if_before(round.position) })
+        Some(Evaluation::new(query.clone(), group.take_if_before(round.position)))
     }
 
     pub(crate) fn next_due(&self) -> Option<Evaluation> {
@@ -256,7 +267,7 @@ impl WatchRegistry {
             pass.from = Excluded(query.clone());
             queries.wake_order.push_back(key);
             let Some(group) = queries.groups.get_mut(&query) else { continue };
-            return Some(Evaluation { query, watchers: group.take_if_before(pass.position) });
+            return Some(Evaluation::new(query, group.take_if_before(pass.position)));
         }
         if queries.uses_wakes { queries.next_due() } else { None }
     }
@@ -271,10 +282,11 @@ impl WatchRegistry {
 
     /// Returns the watchers that are up to date. `latest` is `None` if the evaluation failed.
     pub(crate) fn park(&self, evaluation: Evaluation, latest: Option<WatchCursor>) {
-        let Evaluation { query, watchers } = evaluation;
+        let Evaluation { query, watchers, missed } = evaluation;
         let mut queries = self.queries.lock();
         let Some(group) = queries.groups.get_mut(&query) else { return };
         group.latest_cursor = latest;
+        group.missed = missed;
         group.is_due = false;
 
         // Watchers that registered during the evaluation were compared with the previous cursor.
@@ -353,13 +365,25 @@ impl WatchedQueries {
             Some(group) if group.is_due => group.take(),
             _ => Vec::new(),
         };
-        Some(Evaluation { query, watchers })
+        Some(Evaluation::new(query, watchers))
     }
 }
 
 impl WatcherGroup {
     /// Adds a watcher, and returns whether the query has thereby become due.
     fn add(&mut self, watcher: Watcher) -> bool {
+        self.is_unused = false;
+        if let Some(missed) = &self.missed
+            && missed
+                .as_ref()
+                .ok()
+                .is_none_or(|event| watcher.cursor.is_superseded_by(event.cursor))
+        {
+            // A send fails if its watcher was cancelled, which is harmless.
+            drop(watcher.sender.send(missed.clone()));
+            return false;
+        }
+
         // Each long poll leaves a closed watcher behind. Remove those before growing, and leave
         // enough room that the next renewals do not each scan all watchers.
         if self.watchers.len() == self.watchers.capacity() {
@@ -370,7 +394,6 @@ impl WatcherGroup {
         let is_current =
             self.latest_cursor.is_some_and(|latest| !watcher.cursor.is_superseded_by(latest));
         self.watchers.push(watcher);
-        self.is_unused = false;
         !is_current && !mem::replace(&mut self.is_due, true)
     }
 
@@ -384,6 +407,7 @@ impl WatcherGroup {
 
     fn take(&mut self) -> Vec<Watcher> {
         self.latest_cursor = None;
+        self.missed = None;
         self.is_due = false;
         self.watchers.retain(|watcher| !watcher.sender.is_closed());
         mem::take(&mut self.watchers)
@@ -393,6 +417,7 @@ impl WatcherGroup {
     /// call, because its watchers may be between two long polls.
     fn prune(&mut self) -> bool {
         self.watchers.retain(|watcher| !watcher.sender.is_closed());
+        self.missed = None;
         let was_unused = mem::replace(&mut self.is_unused, self.watchers.is_empty());
         !(was_unused && self.is_unused)
     }

@@ -126,3 +126,16 @@ fn watcher_that_registers_during_an_evaluation_gets_its_result() {
     watches.park(evaluation, Some(WatchCursor { position: 2, result_hash: 2 }));
     assert_eq!(evaluate(&watches, 2, || watches.next_due()), ["q"]);
 }
+
+#[test]
+fn result_that_missed_a_poll_goes_to_the_next_one() {
+    let (watches, _events) = watching(&[("q", 7)]);
+    let mut evaluation = watches.next_in_round(&mut Pass::new(2)).unwrap();
+    let cursor = WatchCursor { position: 2, result_hash: 2 };
+    let event = WatchEvent { cursor, query_result: "slow".into() };
+    evaluation.missed = Some(Ok(event.clone()));
+    watches.park(evaluation, Some(cursor));
+
+    assert_eq!(register(&watches, "q", 7).try_recv(), Ok(Ok(event)));
+    assert!(watches.next_due().is_none());
+}
