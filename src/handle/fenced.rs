@@ -47,6 +47,11 @@ impl Backend for FencedBackend {
     }
 
     #[cfg(feature = "http")]
+    fn command_bytes_max(&self) -> usize {
+        self.node.command_bytes_max()
+    }
+
+    #[cfg(feature = "http")]
     fn ensure_running(&self) -> Result<(), Error> {
         self.node.ensure_running()
     }

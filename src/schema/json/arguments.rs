@@ -4,19 +4,22 @@
 //! for a `u128`, so the kind of each value is checked here. Numbers are parsed from their text, so
 //! 128-bit integers and floats are exact.
 
-use std::{collections::BTreeSet, fmt, iter};
+use std::{borrow::Cow, cell::Cell, fmt, iter};
 
 use serde::{
-    Deserialize, Deserializer, Serialize, Serializer,
-    de::{self, MapAccess, Visitor},
+    Serialize, Serializer,
     ser::{Error, SerializeMap, SerializeSeq},
 };
-use serde_json::{Value, value::RawValue};
+use serde_json::value::RawValue;
+use smallvec::SmallVec;
 
-use super::list;
+use super::{
+    document::{Document, Json},
+    list,
+};
 use crate::schema::{Schema, Type, value::sanitize_name};
 
-/// Each level parses its content again, so this bounds the time as well as the stack.
+/// This bounds the stack.
 const DEPTH_MAX: usize = 64;
 
 /// The format to which an [`Argument`] is serialized.
@@ -28,29 +31,43 @@ pub(super) enum Format {
     Json,
 }
 
+/// The settings and findings that all the values of one call share.
+pub(super) struct Conversion<'a> {
+    schema: &'a Schema,
+    pub(super) format: Format,
+    /// Whether the schema could not check some value or key, such as one of an opaque type.
+    pub(super) has_opaque_value: Cell<bool>,
+    /// The number of bytes that were written as numbers, each of which may take two.
+    pub(super) listed_bytes: Cell<usize>,
+}
+
+impl<'a> Conversion<'a> {
+    pub(super) fn new(schema: &'a Schema, format: Format) -> Self {
+        Self { schema, format, has_opaque_value: Cell::new(false), listed_bytes: Cell::new(0) }
+    }
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Argument<'a> {
-    schema: &'a Schema,
+    conversion: &'a Conversion<'a>,
     ty: &'a Type,
-    json: &'a RawValue,
-    format: Format,
+    json: Json<'a>,
     /// The enclosing value, and this value's name or index in it.
     parent: Option<(&'a Argument<'a>, &'a dyn fmt::Display)>,
     depth: usize,
 }
 
 impl<'a> Argument<'a> {
-    pub(super) fn new(
-        schema: &'a Schema,
-        ty: &'a Type,
-        json: &'a RawValue,
-        format: Format,
-    ) -> Self {
-        Self { schema, ty, json, format, parent: None, depth: 0 }
+    pub(super) fn new(conversion: &'a Conversion<'a>, ty: &'a Type, json: Json<'a>) -> Self {
+        Self { conversion, ty, json, parent: None, depth: 0 }
     }
 
-    fn child(&'a self, name: &'a dyn fmt::Display, ty: &'a Type, json: &'a RawValue) -> Self {
-        let ty = self.schema.definition(ty);
+    fn schema(self) -> &'a Schema {
+        self.conversion.schema
+    }
+
+    fn child(&'a self, name: &'a dyn fmt::Display, ty: &'a Type, json: Json<'a>) -> Self {
+        let ty = self.schema().definition(ty);
         Self { ty, json, parent: Some((self, name)), depth: self.depth + 1, ..*self }
     }
 
@@ -63,74 +80,80 @@ impl<'a> Argument<'a> {
     }
 
     fn mismatch<E: Error>(self) -> E {
-        let found = match self.json.get().as_bytes() {
+        let found = match self.json.text().as_bytes() {
             [b'{', ..] => "an object".into(),
             [b'[', ..] => "an array".into(),
             [b'"', ..] => "a string".into(),
-            _ => list([self.json.get()]),
+            _ => list([self.json.text()]),
         };
-        self.error(format!("found {found}; expected {}", self.schema.shape(self.ty)))
+        self.error(format!("found {found}; expected {}", self.schema().shape(self.ty)))
     }
 
-    fn parse<T: Deserialize<'a>, E: Error>(self) -> Result<T, E> {
-        serde_json::from_str(self.json.get()).map_err(|error| self.error(error))
+    fn string<E: Error>(self) -> Result<Cow<'a, str>, E> {
+        self.json.string().map_err(|error| self.error(error))
     }
 
     fn serialize_object<S: Serializer>(self, out: S) -> Result<S::Ok, S::Error> {
-        let mut entries = parse_object(self.json.get()).map_err(|error| self.error(error))?;
-        self.check_fields(&entries)?;
+        let mut entries = object_entries(self.json).map_err(|error| self.error(error))?;
+        let content = self.schema().content_field(self.ty);
+        self.check_fields(&entries, content)?;
 
-        let first = match self.ty {
+        let first = match (self.ty, content) {
             // serde writes a tag first, and that is where the schema check looks for it.
-            Type::Tagged(tag, _) => Some(tag.clone()),
-            ty if self.format == Format::MessagePack => {
-                self.schema.content_field(ty).and_then(|content| tag_or_content(content, &entries))
+            (Type::Tagged(tag, _), _) => entries.iter().position(|(name, _)| name == tag),
+            (_, Some(content)) if self.conversion.format == Format::MessagePack => {
+                tag_or_content(content, &entries)
             }
             // Content that precedes its tag is buffered, and then cannot be a 128-bit integer.
-            ty => self.schema.content_field(ty).and_then(|content| {
-                entries.iter().map(|(name, _)| name).find(|name| *name != content).cloned()
-            }),
+            (_, Some(content)) => entries.iter().position(|(name, _)| name != content),
+            (_, None) => None,
         };
-        entries.sort_by_key(|(name, _)| first.as_ref() != Some(name));
+        if let Some(first) = first {
+            entries[..=first].rotate_right(1);
+        }
 
         let mut map = out.serialize_map(Some(entries.len()))?;
         for (name, value) in &entries {
             match self.ty {
                 // JSON has only strings as keys, so any other key is the JSON in that string.
                 Type::Map(key, _)
-                    if !self.schema.takes_text(key, name)
-                        && let Ok(json) = serde_json::from_str::<&RawValue>(name)
-                        && json.get() == name
-                        && !name.starts_with('"') =>
+                    if !self.schema().takes_text(key, name)
+                        && !name.starts_with('"')
+                        && let Ok(document) = Document::parse(name)
+                        && document.root().text() == name =>
                 {
-                    map.serialize_key(&self.child(name, key, json))?;
+                    map.serialize_key(&self.child(name, key, document.root()))?;
                 }
-                Type::Tagged(tag, _) if tag == name && !value.get().starts_with('"') => {
-                    return Err(self.child(name, &Type::Plain("text".into()), value).mismatch());
+                Type::Tagged(tag, _) if tag == name && !value.text().starts_with('"') => {
+                    return Err(self.child(name, &Type::Plain("text".into()), *value).mismatch());
+                }
+                Type::Map(key, _) if !self.schema().takes_text(key, name) => {
+                    self.conversion.has_opaque_value.set(true);
+                    map.serialize_key(name)?;
                 }
                 _ => map.serialize_key(name)?,
             }
-            map.serialize_value(&self.child(name, self.schema.member(self.ty, name), value))?;
+            map.serialize_value(&self.child(name, self.schema().member(self.ty, name), *value))?;
         }
         map.end()
     }
 
-    /// Checks that a struct has all of its required fields, and no unknown one.
-    fn check_fields<E: Error>(self, entries: &[Entry<'_>]) -> Result<(), E> {
+    /// Checks that a struct has all of its required fields, and no unknown one. `content` is the field
+    /// that a unit variant lacks.
+    fn check_fields<E: Error>(self, entries: &[Entry<'_>], content: Option<&str>) -> Result<(), E> {
         let Type::Fields(fields) = self.ty else { return Ok(()) };
-        // A unit variant has no content.
-        let mut given = BTreeSet::from_iter(self.schema.content_field(self.ty));
+        let mut given = SmallVec::<&str, INLINE_FIELDS>::from_iter(content);
         for (name, _) in entries {
-            let Some(field) = fields.get(name) else {
+            let Some(field) = fields.get(&**name) else {
                 let valid = list(fields.keys());
                 return Err(self.error(format!("unknown field {}; expected {valid}", list([name]))));
             };
-            given.insert(field.alias.as_ref().unwrap_or(name));
+            given.push(field.alias.as_deref().unwrap_or(name));
         }
 
         for (name, field) in fields {
-            if !field.optional && field.alias.is_none() && !given.contains(name.as_str()) {
-                let shape = self.schema.shape(self.ty);
+            if !field.optional && field.alias.is_none() && !given.contains(&name.as_str()) {
+                let shape = self.schema().shape(self.ty);
                 return Err(self.error(format!("missing field `{name}`; expected {shape}")));
             }
         }
@@ -138,9 +161,12 @@ impl<'a> Argument<'a> {
     }
 
     fn serialize_array<S: Serializer>(self, out: S) -> Result<S::Ok, S::Error> {
-        let items: Vec<&RawValue> = self.parse()?;
-        let mut array = out.serialize_seq(Some(items.len()))?;
-        for (index, item) in items.into_iter().enumerate() {
+        let len = self.json.children().count();
+        if self.ty.primitive() == "bytes" {
+            self.conversion.listed_bytes.update(|bytes| bytes + len);
+        }
+        let mut array = out.serialize_seq(Some(len))?;
+        for (index, item) in self.json.children().enumerate() {
             array.serialize_element(&self.child(&index, self.ty.item(index), item))?;
         }
         array.end()
@@ -174,15 +200,20 @@ impl Serialize for Argument<'_> {
             )));
         }
 
-        let json = self.json.get();
+        let json = self.json.text();
+        if matches!(self.ty, Type::Any | Type::Tagged(..)) {
+            self.conversion.has_opaque_value.set(true);
+        }
         match (self.ty, self.ty.primitive(), json.as_bytes()) {
-            (Type::Any, ..) if self.format != Format::MessagePack => self.json.serialize(out),
+            (Type::Any, ..) if self.conversion.format != Format::MessagePack => {
+                serde_json::from_str::<&RawValue>(json).map_err(Error::custom)?.serialize(out)
+            }
             (Type::Any | Type::Maybe(_), _, b"null") | (_, "nothing", b"null") => {
                 out.serialize_unit()
             }
             (_, "nothing", b"{}") if self.parent.is_none() => out.serialize_unit(),
             (Type::Maybe(_), ..) => {
-                Self { ty: self.schema.without_option(self.ty), ..*self }.serialize(out)
+                Self { ty: self.schema().without_option(self.ty), ..*self }.serialize(out)
             }
             (Type::Any, _, [b't' | b'f', ..]) | (_, "bool", [b't' | b'f', ..]) => {
                 out.serialize_bool(json == "true")
@@ -192,11 +223,9 @@ impl Serialize for Argument<'_> {
             (Type::List(_) | Type::Set(_) | Type::Tuple(_), ..) => Err(self.mismatch()),
             (_, "", [b'{', ..]) => self.serialize_object(out),
             (Type::Any | Type::Variants(_), _, [b'"', ..])
-            | (_, "text" | "letter" | "bytes", [b'"', ..]) => {
-                out.serialize_str(&self.parse::<String, _>()?)
-            }
+            | (_, "text" | "letter" | "bytes", [b'"', ..]) => out.serialize_str(&self.string()?),
             (_, name, [b'"', ..]) if name.starts_with(['i', 'u']) => {
-                self.serialize_number(&self.parse::<String, _>()?, out)
+                self.serialize_number(&self.string()?, out)
             }
             (ty, name, _) if *ty == Type::Any || name.starts_with(['i', 'u', 'f']) => {
                 self.serialize_number(json, out)
@@ -210,20 +239,12 @@ impl Serialize for Argument<'_> {
 ///
 /// Content that precedes its tag is buffered, and then cannot be a 128-bit integer. That keeps a
 /// negative number from being read as a `u128`. Otherwise, callers rely on alphabetical order.
-fn tag_or_content(content: &str, entries: &[Entry<'_>]) -> Option<String> {
-    fn has_negative(value: &Value) -> bool {
-        match value {
-            Value::Array(items) => items.iter().any(has_negative),
-            Value::Object(fields) => fields.values().any(has_negative),
-            value => value.as_i64().is_some_and(i64::is_negative),
-        }
+fn tag_or_content(content: &str, entries: &[Entry<'_>]) -> Option<usize> {
+    let mut values = entries.iter().flat_map(|(_, json)| json.descendants());
+    if values.any(|json| json.text().parse().is_ok_and(i64::is_negative)) {
+        return entries.iter().position(|(name, _)| name == content);
     }
-
-    let mut values = entries.iter().flat_map(|(_, json)| serde_json::from_str::<Value>(json.get()));
-    if values.any(|value| has_negative(&value)) {
-        return Some(content.to_owned());
-    }
-    entries.iter().map(|(name, _)| name).min().cloned()
+    (0..entries.len()).min_by_key(|index| &entries[*index].0)
 }
 
 /// Formats an error about the argument at `path`, which is empty for the arguments as a whole.
@@ -231,31 +252,28 @@ pub(super) fn with_path(path: &str, reason: impl fmt::Display) -> String {
     if path.is_empty() { reason.to_string() } else { format!("`{path}`: {reason}") }
 }
 
-type Entry<'a> = (String, &'a RawValue);
+type Entry<'a> = (Cow<'a, str>, Json<'a>);
 
-/// Parses one level of an object. A repeated name is an error, because readers differ on which wins.
-pub(super) fn parse_object(json: &str) -> serde_json::Result<Vec<Entry<'_>>> {
-    struct Entries;
+/// Objects of up to this many fields need no allocation.
+const INLINE_FIELDS: usize = 8;
 
-    impl<'de> Visitor<'de> for Entries {
-        type Value = Vec<Entry<'de>>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("an object")
-        }
-
-        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-            let mut entries = Vec::new();
-            let mut names = BTreeSet::new();
-            while let Some((name, value)) = map.next_entry::<String, _>()? {
-                if !names.insert(name.clone()) {
-                    return Err(de::Error::custom(format!("{} appears twice", list([name]))));
-                }
-                entries.push((name, value));
-            }
-            Ok(entries)
-        }
+/// Lists the names and values of an object. A repeated name is an error, because readers differ on
+/// which wins.
+pub(super) fn object_entries(
+    object: Json<'_>,
+) -> Result<SmallVec<Entry<'_>, INLINE_FIELDS>, String> {
+    let mut entries = SmallVec::<Entry<'_>, INLINE_FIELDS>::new();
+    let mut children = object.children();
+    while let (Some(name), Some(value)) = (children.next(), children.next()) {
+        entries.push((name.string().map_err(|error| error.to_string())?, value));
     }
 
-    serde_json::Deserializer::from_str(json).deserialize_map(Entries)
+    let mut names =
+        SmallVec::<&str, INLINE_FIELDS>::from_iter(entries.iter().map(|(name, _)| &**name));
+    names.sort_unstable_by_key(|name| (name.len(), *name));
+    if let Some([name, _]) = names.array_windows().find(|[one, other]| one == other) {
+        return Err(format!("{} appears twice", list([name])));
+    }
+    drop(names);
+    Ok(entries)
 }

@@ -1,13 +1,17 @@
 //! What only the HTTP API asks of a method's schema.
 
-use std::{collections::BTreeSet, iter};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+};
 
+use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Number, json, value::RawValue};
 
 use super::{
     Method,
-    arguments::{Format, with_path},
+    arguments::{Conversion, Format, with_path},
     object,
 };
 use crate::{
@@ -18,30 +22,62 @@ use crate::{
     schema::{Schema, Type},
 };
 
-impl Method<'_> {
-    /// Converts the arguments to the application's command or query.
-    pub(crate) fn decode<T: DeserializeOwned>(self, arguments: &str) -> Result<T, String> {
-        let msgpack = self.encode(arguments)?;
-        let json = self.encode_as(Format::Json, arguments)?;
+/// The longest part of an error message that may quote the caller's input.
+const QUOTE_BYTES_MAX: usize = 1_000;
+
+/// A call's arguments as MessagePack, which the application's type has yet to accept.
+pub(crate) struct Converted<'a> {
+    method: Method<'a>,
+    arguments: &'a str,
+    msgpack: Bytes,
+    conversion: Conversion<'a>,
+}
+
+impl Converted<'_> {
+    /// Returns the size of the encoded request, if it must be checked before decoding. An opaque value
+    /// can take hundreds of times its size in memory.
+    pub(crate) fn opaque_size(&self) -> Option<usize> {
+        let Conversion { has_opaque_value, listed_bytes, .. } = &self.conversion;
+        has_opaque_value.get().then(|| self.msgpack.len() - listed_bytes.get())
+    }
+
+    /// Decodes the application's command or query.
+    pub(crate) fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
+        let Self { method, arguments, msgpack, conversion } = self;
+        if !conversion.has_opaque_value.get()
+            && let Ok(request) = payload::read(&msgpack)
+        {
+            return Ok(request);
+        }
 
         // serde_json decides what is valid, because the schema cannot check inside an opaque type.
-        match bounded_de::deserialize(&mut serde_json::Deserializer::from_slice(&json)) {
+        let json =
+            method.convert(&Conversion::new(&method.methods.requests, Format::Json), arguments)?;
+        let from_json =
+            || bounded_de::deserialize::<T, _>(&mut serde_json::Deserializer::from_slice(&json));
+        let decoded = match from_json().map(drop) {
             // It can misread the last bit of a float, though, so prefer the other decoder's value.
-            Ok(request) => Ok(payload::read(&msgpack).unwrap_or(request)),
+            Ok(()) => payload::read(&msgpack).or_else(|_| from_json()),
             // With `arbitrary_precision`, it gives an opaque type a map in place of each fraction.
-            Err(_)
-                if has_arbitrary_precision()
-                    && floats(&msgpack).next().is_some()
-                    && let Ok(request) = payload::read(&msgpack) =>
-            {
-                Ok(request)
+            Err(error) if has_arbitrary_precision() && floats(&msgpack).next().is_some() => {
+                payload::read(&msgpack).or(Err(error))
             }
-            Err(error) => {
-                let mut input = payload::strip_msgpack_prefix(&msgpack).unwrap_or_default();
-                let path = payload::decode_error_path::<T>(Encoding::MessagePack, &mut input);
-                Err(self.explain(&error, &path))
-            }
-        }
+            Err(error) => Err(error),
+        };
+        decoded.map_err(|error| {
+            let mut input = payload::strip_msgpack_prefix(&msgpack).unwrap_or_default();
+            let path = payload::decode_error_path::<T>(Encoding::MessagePack, &mut input);
+            method.explain(&error, &path)
+        })
+    }
+}
+
+impl<'a> Method<'a> {
+    /// Checks the arguments against the schema.
+    pub(crate) fn check(self, arguments: &'a str) -> Result<Converted<'a>, String> {
+        let conversion = Conversion::new(&self.methods.requests, Format::MessagePack);
+        let msgpack = self.convert(&conversion, arguments)?;
+        Ok(Converted { method: self, arguments, msgpack, conversion })
     }
 
     /// Describes an error at `path`, which starts at the request.
@@ -61,7 +97,8 @@ impl Method<'_> {
 
         // The position is not in the caller's text.
         let position = format!(" at line {} column {}", error.line(), error.column());
-        let reason = error.to_string().replace(&position, "");
+        let reason = shorten(error.to_string().trim_suffix(&position));
+        let path = &shorten(path);
         match ty {
             Type::Any => with_path(path, reason),
             ty => with_path(path, format!("{reason}; the shape is {}", schema.shape(ty))),
@@ -91,7 +128,8 @@ impl Method<'_> {
         }
 
         // C prints the float 0.1 as 0.10000000000000001. That is a number if `T` keeps it as a float.
-        let decoded = self.decode::<T>(&with_floats).and_then(|query| payload::to_msgpack(&query));
+        let decoded = self.check(&with_floats).and_then(Converted::decode::<T>);
+        let decoded = decoded.and_then(|query| payload::to_msgpack(&query));
         let kept = Vec::from_iter(floats(&decoded.unwrap_or_default()));
         self.convert_query_string(query, |word| {
             let is_kept = word.parse().is_ok_and(|float| kept.contains(&float));
@@ -106,13 +144,54 @@ impl Method<'_> {
         needs_quotes: impl Fn(&str) -> bool,
     ) -> Result<String, String> {
         let schema = &self.methods.requests;
-        object(form_urlencoded::parse(query.as_bytes()).map(|(name, value)| {
-            let ty = schema.without_option(schema.member(self.parameters(), &name));
-            let is_text = schema.takes_text(ty, &value)
-                || (*ty == Type::Any && needs_quotes(&value))
-                || serde_json::from_str::<&RawValue>(&value).is_err();
-            (name.into_owned(), if is_text { json!(value).to_string() } else { value.into_owned() })
-        }))
+        let to_json = |ty: &Type, value: &str| {
+            let ty = schema.without_option(ty);
+            let is_text = schema.takes_text(ty, value)
+                || (*ty == Type::Any && needs_quotes(value))
+                || serde_json::from_str::<&RawValue>(value).is_err();
+            match value {
+                // That is how Python writes them.
+                "True" | "False" if ty.primitive() == "bool" => value.to_ascii_lowercase(),
+                _ if is_text => json!(value).to_string(),
+                _ => value.to_owned(),
+            }
+        };
+
+        let mut values_by_name = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            values_by_name.entry(name.into_owned()).or_default().push(value);
+        }
+        let mut fields = Vec::new();
+        for (name, values) in values_by_name {
+            let declared = schema.member(self.parameters(), &name);
+            let ty = schema.without_option(declared);
+            let is_one_item_each = match (ty, &values[..]) {
+                (Type::List(_) | Type::Set(_), [whole]) => {
+                    !whole.starts_with('[') && whole != "null"
+                }
+                (Type::List(_) | Type::Set(_) | Type::Any, [_, _, ..]) => true,
+                _ => false,
+            };
+            if is_one_item_each {
+                let items = Vec::from_iter(values.iter().map(|item| to_json(ty.item(0), item)));
+                fields.push((name, format!("[{}]", items.join(","))));
+            } else {
+                fields.extend(values.iter().map(|value| (name.clone(), to_json(ty, value))));
+            }
+        }
+        object(fields)
+    }
+
+    /// Returns advice for a query string that was refused, if an opaque parameter may have wanted a
+    /// string in place of a number or a boolean.
+    pub(crate) fn quoting_advice(self, query: &str) -> Option<String> {
+        let schema = &self.methods.requests;
+        let (name, value) = form_urlencoded::parse(query.as_bytes()).find(|(name, value)| {
+            *schema.without_option(schema.member(self.parameters(), name)) == Type::Any
+                && (value.parse::<Number>().is_ok() || value.parse::<bool>().is_ok())
+        })?;
+        let quoted = shorten(&format!("{name}=\"{value}\""));
+        Some(format!("To pass a string, quote it, as in `{quoted}`"))
     }
 
     /// Whether the arguments or the result can contain a map whose keys JSON cannot write.
@@ -120,6 +199,16 @@ impl Method<'_> {
         has_compound_key(&self.methods.requests, self.parameters())
             || has_compound_key(&self.methods.replies, self.result().0)
     }
+}
+
+/// Cuts the middle out of a long `text`, because serde quotes a wrong value in full.
+fn shorten(text: &str) -> String {
+    let head_end = text.floor_char_boundary(QUOTE_BYTES_MAX / 2);
+    let tail_start = text.ceil_char_boundary(text.len().saturating_sub(QUOTE_BYTES_MAX / 2));
+    if tail_start <= head_end {
+        return text.to_owned();
+    }
+    format!("{} [...] {}", &text[..head_end], &text[tail_start..])
 }
 
 /// Whether any crate in the build enables serde_json's feature `arbitrary_precision`.

@@ -18,7 +18,7 @@ use crate::schema::{
 const INTEGER_PATTERN: &str = "^-?[0-9]+$";
 
 /// How the HTTP API writes integers of 64 or 128 bits.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Integers {
     Numbers,
     LargeAsStrings,

@@ -5,6 +5,7 @@
 //! opaque type is converted as it is.
 
 mod arguments;
+mod document;
 #[cfg(feature = "http")]
 mod http;
 #[cfg(feature = "http")]
@@ -26,8 +27,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
 
-use self::arguments::{Argument, Format, parse_object};
 pub(crate) use self::shape::Listing;
+use self::{
+    arguments::{Argument, Conversion, Format, object_entries},
+    document::Document,
+};
 use super::{Field, NameIndex, Schema, Type, trace::matching_variants, value::sanitize_name};
 use crate::encoding::payload::to_msgpack;
 
@@ -174,25 +178,29 @@ impl<'a> Method<'a> {
 
     /// Encodes a request as MessagePack. Only decoding it shows whether the application accepts it.
     pub(crate) fn encode(self, arguments: &str) -> Result<Bytes, String> {
-        self.encode_as(Format::MessagePack, arguments)
+        self.convert(&Conversion::new(&self.methods.requests, Format::MessagePack), arguments)
     }
 
-    fn encode_as(self, format: Format, arguments: &str) -> Result<Bytes, String> {
-        let json: &RawValue = serde_json::from_str(arguments)
+    fn convert(self, conversion: &Conversion<'_>, arguments: &str) -> Result<Bytes, String> {
+        let document = Document::parse(arguments)
             .map_err(|error| format!("the arguments are not valid JSON: {error}"))?;
-        let schema = &self.methods.requests;
-        let arguments = Argument::new(schema, self.parameters(), json, format);
+        let json = document.root();
+        let arguments = Argument::new(conversion, self.parameters(), json);
 
+        let schema = &self.methods.requests;
         match (schema.definition(&schema.root), self.variant) {
+            (Type::Tagged(..), Some(_)) if !json.text().starts_with('{') => {
+                Err("the arguments must be an object".into())
+            }
             (Type::Tagged(tag, _), Some(variant)) => {
                 // An argument that is named like the tag appears twice, so it cannot select a method.
-                let fields = parse_object(json.get()).map_err(|error| error.to_string())?;
-                let fields = fields.into_iter().map(|(name, value)| (name, value.to_string()));
+                let fields = object_entries(json)?.into_iter();
+                let fields = fields.map(|(name, value)| (name.into(), value.text().into()));
                 let tagged = object(fields.chain([(tag.clone(), json!(variant).to_string())]))?;
-                self.methods.method(None).encode_as(format, &tagged)
+                self.methods.method(None).convert(conversion, &tagged)
             }
-            (_, Some(variant)) => format.write(&BTreeMap::from([(variant, arguments)])),
-            (_, None) => format.write(&arguments),
+            (_, Some(variant)) => conversion.format.write(&BTreeMap::from([(variant, arguments)])),
+            (_, None) => conversion.format.write(&arguments),
         }
     }
 
@@ -280,7 +288,7 @@ impl Schema {
     /// Returns the type of the field, variant or map entry called `name`.
     fn member<'a>(&'a self, ty: &'a Type, name: &str) -> &'a Type {
         match self.definition(ty) {
-            Type::Fields(fields) if fields.contains_key(name) => &fields[name].value_type,
+            Type::Fields(fields) if let Some(field) = fields.get(name) => &field.value_type,
             Type::Variants(variants) => variants.get(name).unwrap_or(&Type::Any),
             Type::Map(_, value) | Type::Table(_, value, _) => value,
             _ => &Type::Any,
@@ -307,7 +315,7 @@ impl Type {
     /// Returns the name of a primitive, or an empty string.
     fn primitive(&self) -> &str {
         match self {
-            Type::Plain(name) => name.trim_start_matches("nonzero "),
+            Type::Plain(name) => name.trim_prefix("nonzero "),
             Type::FormattedText(_) => "text",
             _ => "",
         }

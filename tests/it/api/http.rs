@@ -1,6 +1,12 @@
 //! Tests the JSON API, row by row of the tables in its documentation.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use axum::body::{Body, to_bytes};
 use futures_util::StreamExt;
@@ -129,7 +135,9 @@ async fn open<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> Response
 
 pub(super) async fn send<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> (u16, String) {
     let (head, body) = open(api, head, body).await.into_parts();
-    assert_eq!(head.headers["cache-control"], "no-store");
+    let is_stream = head.headers["content-type"] == "text/event-stream";
+    let cache_control = if is_stream { "no-store, no-transform" } else { "no-store" };
+    assert_eq!(head.headers["cache-control"], cache_control);
     let body = to_bytes(body, usize::MAX).await.unwrap();
     (head.status.as_u16(), str::from_utf8(&body).unwrap().trim().to_owned())
 }
@@ -191,12 +199,113 @@ async fn bad_input_gets_its_cause_and_changes_nothing() {
         ("GET /note_count?prefix=%FF", "", 400, "UTF-8"),
         ("GET /note_count", NOTE, 400, "query string"),
         ("POST /document", &deep, 400, "nested"),
+        ("POST /add\ncontent-encoding: gzip", NOTE, 415, "compressed"),
         ("POST /add", &large, 413, "command"),
         ("POST /add", &" ".repeat(5 << 20), 413, "body"),
     ] {
         assert_fails(&send(&api, head, body).await, status, Some(false), cause);
     }
     assert_eq!(send(&api, "GET /note_count", "").await, ok("0"));
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Forms;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Names {
+    One(String),
+    Many(Vec<String>),
+}
+
+/// An opaque type of which no large value may be decoded.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+struct SmallValue(Value);
+
+impl<'de> Deserialize<'de> for SmallValue {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(input)?;
+        assert!(value.as_str().is_none_or(|text| text.len() < 1_000), "a large value was decoded");
+        Ok(Self(value))
+    }
+}
+
+#[sixbells::state_machine]
+impl Forms {
+    pub(crate) fn store(&mut self, _value: SmallValue, _status: Option<Status>) {}
+
+    pub(crate) fn echo(
+        &self,
+        flag: Option<bool>,
+        tags: Option<Vec<String>>,
+        names: Option<Names>,
+    ) -> (Option<bool>, Option<Vec<String>>, Option<Names>) {
+        (flag, tags, names)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_string_may_be_written_as_common_libraries_do() {
+    let node = Node::<Forms>::in_memory().await.unwrap();
+    let api = Api::new(node.handle(), ["echo"]).unwrap();
+    let get = async |query| send(&api, &format!("GET /echo?{query}"), "").await;
+
+    assert_eq!(get("flag=True&tags=a&tags=1").await, ok(r#"[true,["a","1"],null]"#));
+    assert_eq!(get("flag=False&tags=True").await, ok(r#"[false,["True"],null]"#));
+    assert_eq!(get("tags=[%22a%22]&names=a&names=b").await, ok(r#"[null,["a"],["a","b"]]"#));
+    assert_eq!(get("tags=null").await, ok("[null,null,null]"));
+    assert_fails(&get("tags=[a").await, 400, Some(false), "expected [string, ...]");
+    assert_fails(&get("names=123").await, 400, Some(false), "quote it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_short_and_needs_neither_the_body_nor_the_value() {
+    let node = Node::<Forms>::in_memory().await.unwrap();
+    let api = Api::new(node.handle(), ["store"]).unwrap();
+
+    let large = format!(r#"{{"value":"{}"}}"#, "z".repeat(Config::default().command_bytes_max));
+    assert_fails(&send(&api, "POST /store", &large).await, 413, Some(false), "command");
+
+    let status = format!(r#"{{"type":"Queued","data":"{}"}}"#, "x".repeat(100_000));
+    let wrong = send(&api, "POST /store", &format!(r#"{{"value":1,"status":{status}}}"#)).await;
+    assert_fails(&wrong, 400, Some(false), "expected");
+    assert!(wrong.1.len() < 3_000, "{} bytes", wrong.1.len());
+
+    let request = Request::post("/store").body(DeclaredOnly).unwrap();
+    assert_eq!(api.clone().call(request).await.unwrap().status(), 413);
+}
+
+/// A body of 50 MB, whose sender waits for `100 Continue`.
+struct DeclaredOnly;
+
+impl http_body::Body for DeclaredOnly {
+    type Data = bytes::Bytes;
+    type Error = !;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<http_body::Frame<Self::Data>, !>>> {
+        panic!("the body was requested");
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        http_body::SizeHint::with_exact(50_000_000)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_of_one_query_share_each_event() {
+    let (_cluster, api) = start().await;
+    let watch = async || open(&api, "GET /note_count/watch", "").await.into_body();
+    let mut streams = [watch().await.into_data_stream(), watch().await.into_data_stream()];
+    send(&api, "POST /add", NOTE).await;
+
+    for expected in ["data: 0\n\n", "data: 1\n\n"] {
+        let one = streams[0].next().await.unwrap().unwrap();
+        let other = streams[1].next().await.unwrap().unwrap();
+        assert_eq!((&one[..], one.as_ptr()), (expected.as_bytes(), other.as_ptr()));
+    }
 }
 
 #[tokio::test(start_paused = true)]
