@@ -38,8 +38,8 @@ struct MirrorRecord {
     changes: Vec<(u64, u64)>,
     /// The number of states received from the watch.
     states: u64,
-    /// A description of the first time that the watch went backwards.
-    regression: Option<String>,
+    /// A description of the first time that the watch went backwards, or the feed gave up too early.
+    violation: Option<String>,
 }
 
 impl Mirror {
@@ -68,7 +68,7 @@ impl Mirror {
                     "a watch went backwards, from the state after {previous} commands to the \
                          state after {position}"
                 );
-                record.regression.get_or_insert(message);
+                record.violation.get_or_insert(message);
             }
             record.states += 1;
         }
@@ -107,6 +107,10 @@ impl Mirror {
         record.feed_position = count + 1;
     }
 
+    pub(crate) fn record_violation(&self, message: String) {
+        self.lock().violation.get_or_insert(message);
+    }
+
     /// Whether both the watch and the change feed have advanced through `commands` commands.
     pub(crate) fn knows(&self, commands: u64) -> bool {
         let record = self.lock();
@@ -117,10 +121,10 @@ impl Mirror {
     /// numbers of states and changes received.
     ///
     /// # Errors
-    /// Fails if the watch went backwards or the change feed deviated from `order`.
+    /// Fails if a violation was recorded, or the change feed deviated from `order`.
     pub(crate) fn judge(&self, order: &[u64]) -> Result<(u64, usize), String> {
         let record = self.lock();
-        if let Some(message) = &record.regression {
+        if let Some(message) = &record.violation {
             return Err(message.clone());
         }
         let applied_at =
@@ -148,9 +152,9 @@ mod tests {
 
     #[test]
     fn detects_feed_gap_and_watch_regression() {
-        let check = |changes: &[(u64, u64)], regression: Option<&str>| {
-            let (changes, regression) = (changes.to_vec(), regression.map(str::to_owned));
-            let record = MirrorRecord { changes, states: 2, regression, ..MirrorRecord::default() };
+        let check = |changes: &[(u64, u64)], violation: Option<&str>| {
+            let (changes, violation) = (changes.to_vec(), violation.map(str::to_owned));
+            let record = MirrorRecord { changes, states: 2, violation, ..MirrorRecord::default() };
             Mirror(Arc::new(Mutex::new(record))).judge(&[7, 8, 9])
         };
         assert_eq!(check(&[(0, 7), (1, 8), (1, 8)], None), Ok((2, 3)));

@@ -335,6 +335,8 @@ bugs! { STRONG Strong:
         "a watch delivers an older state after a newer one";
     "changes-missed" Bug::Library(Lib::ChangesMissed), 40, &[3], &[Kind::Kill, Kind::Partition], with_watches,
         "a change feed does not report a gap to its consumer";
+    "changes-gone-early" Bug::Library(Lib::ChangesGoneEarly), 40, &[3], &[Kind::Kill, Kind::Partition], with_watches,
+        "a node reports a change as gone without asking its peers";
     "changes-skipped" Bug::Library(Lib::ChangesSkipped), 40, &[3], &[Kind::Partition], with_watches,
         "a node skips a change when it fetches missing changes from a peer";
     "token-repeated" Bug::Library(Lib::TokenRepeated), 40, &[3], &[Kind::Partition], with_watches,
