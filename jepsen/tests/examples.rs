@@ -16,6 +16,8 @@ mod groups;
 mod lock;
 #[path = "../../examples/orders.rs"]
 mod orders;
+#[path = "../../examples/outbox.rs"]
+mod outbox;
 #[path = "../../examples/overload.rs"]
 mod overload;
 #[path = "../../examples/upgrade.rs"]
@@ -47,6 +49,7 @@ quick_runs! {
     groups_passes: groups::Bank,
     lock_passes: lock::Locks,
     orders_passes: orders::Shop,
+    outbox_passes: outbox::Leases,
     upgrade_release_1_passes: upgrade::release_1::Bank,
     upgrade_release_2_passes: upgrade::release_2::Bank,
 }
