@@ -259,3 +259,31 @@ fn generator_without_writes_passes() {
     let summary = summary_of(test);
     assert!(summary.contains("never called: forbidden, put, tagged, tagged_list\n"), "{summary}");
 }
+
+/// A second valid order panics, but no invented one is valid.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Strict(u64);
+
+#[sixbells::state_machine]
+impl Strict {
+    pub fn order(&mut self, sku: &str) -> Result<u64, String> {
+        sku.starts_with("SKU-").ok_or("unknown product")?;
+        self.0 += 1;
+        assert!(self.0 < 2, "a second order");
+        Ok(self.0)
+    }
+}
+
+#[test]
+fn a_run_in_which_no_command_changes_the_state_fails() {
+    let test = || Test::<Strict>::random().quick_calls(1_000);
+    let message = panic_message(|| test().quick_run(0));
+    assert!(
+        message.contains("no command changed the state") && message.contains("`setup`"),
+        "{message}"
+    );
+
+    let valid = StrictCommand::Order { sku: "SKU-1".into() };
+    let message = panic_message(|| test().setup([valid]).quick_run(0));
+    assert!(message.contains("a second order"), "{message}");
+}

@@ -28,7 +28,8 @@ impl<S: StateMachine> Test<S> {
     ///
     /// The summary names the methods whose arguments cannot be invented, and the types that can be
     /// invented only in part, as with serde's `tag` and `flatten` or a validated string. Supply
-    /// such [`arguments`](Self::arguments).
+    /// such [`arguments`](Self::arguments). The test fails if no invented command changes the state,
+    /// because it has then tested only the validation.
     #[doc(alias("fuzz", "property test"))]
     pub fn random() -> Self {
         let options = Options { has_extremes: true, quick_calls: 100_000, ..Options::default() };
