@@ -621,3 +621,45 @@ fn report_overwrites_an_earlier_report_but_no_history() {
     check("other-history").assert_verdict(254, "refusing to overwrite");
     check("report").assert_verdict(0, "holds");
 }
+
+/// Returns transactions with a stale read, which only their times reveal.
+fn stale_transactions(zone: &str) -> String {
+    let steps = [r#"["append",1,1]"#, r#"["r",1,[]]"#, r#"["r",1,[1]]"#];
+    let record = |(n, step)| {
+        let times =
+            format!(r#""start":"2027-01-05 10:0{n}:00{zone}","end":"2027-01-05 10:0{n}:01{zone}""#);
+        format!(r#"{{"process":{n},"type":"ok","value":[{step}],{times}}}"#) + "\n"
+    };
+    steps.into_iter().enumerate().map(record).collect()
+}
+
+#[test]
+fn times_of_transactions_are_used_or_rejected() {
+    for zone in ["Z", " UTC", " +0000 UTC"] {
+        assert_check(&stale_transactions(zone), "list-append", 1, "realtime");
+    }
+    assert_check(&stale_transactions(" CST"), "list-append", 254, "10:00:00 CST");
+
+    let timed = stale_transactions("Z");
+    let write = r#"{"process":9,"type":"info","value":[["append",2,1]]"#;
+    let never_returned = format!("{write},\"start\":\"2027-01-05T09:00Z\"}}\n{timed}");
+    assert_check(&never_returned, "list-append", 1, "realtime");
+    assert_check(&format!("{write}}}\n{timed}"), "list-append", 254, "add the times to every");
+}
+
+#[test]
+fn malformed_time_is_quoted_in_every_format() {
+    let time = "2024-02-31T00:00:00Z";
+    for history in [
+        format!(r#"{{"f":"write","value":1,"call":"{time}","return":"{time}"}}"#),
+        format!(r#"{{"f":"write","value":1,"call":"{time}"}}"#),
+        format!(r#"{{:f :write :value 1 :call "{time}" :return "{time}"}}"#),
+        format!(r#"{{"process":0,"type":"invoke","f":"write","value":1,"time":"{time}"}}"#),
+        format!("f,value,call,return\nwrite,1,{time},{time}\n"),
+        format!("type,value,start,end\nok,[[:w 1 1]],{time},{time}\n"),
+    ] {
+        for model in ["register", "rw-register"] {
+            assert_check(&history, model, 254, time);
+        }
+    }
+}

@@ -158,7 +158,6 @@ impl RecordLayout {
 
     /// Detects the layout of a single record.
     pub(crate) fn from_record(fields: &Fields) -> Option<Self> {
-        let has = |name| get_field(fields, &[name]).is_some();
         let value = get_field(fields, &["value"]);
         let is_transaction = value
             .is_some_and(|value| parsed_event::infer_function(EventType::Invoke, value).is_some());
@@ -167,15 +166,24 @@ impl RecordLayout {
             return (is_transaction && get_field(fields, &CLIENT_FIELDS).is_none())
                 .then_some(RecordLayout::Alternating);
         }
-        let is_number = |name| get_field(fields, &[name]).and_then(numeric_value).is_some();
-        let with_start = || INTERVAL_FIELDS.into_iter().filter(|(call, _)| is_number(call));
         // The first operation may never have returned.
-        let without_end = || with_start().find(|_| kind.is_none());
-        match with_start().find(|(_, end)| has(end)).or_else(without_end) {
+        let may_lack_end = kind.is_none() || is_transaction && kind != Some(EventType::Ok);
+        match find_interval(fields, may_lack_end) {
             Some((call, end)) => Some(RecordLayout::Intervals(call, end)),
             None => (is_transaction && kind.is_some()).then_some(RecordLayout::CompletionsOnly),
         }
     }
+}
+
+/// Returns the names of a record's start and end time, preferring a start that is a timestamp. A
+/// malformed one still counts, so that it is reported instead of ignored.
+fn find_interval(fields: &Fields, may_lack_end: bool) -> Option<(&'static str, &'static str)> {
+    let candidates = INTERVAL_FIELDS.into_iter().filter_map(|(call, end)| {
+        let is_malformed = numeric_value(get_field(fields, &[call])?).is_none();
+        let lacks_end = get_field(fields, &[end]).is_none();
+        (may_lack_end || !lacks_end).then_some(((is_malformed, lacks_end), (call, end)))
+    });
+    candidates.min_by_key(|(defects, _)| *defects).map(|(_, names)| names)
 }
 
 /// Whether the field `name` holds the function of a record.
@@ -315,6 +323,13 @@ impl RecordConverter {
                 }
             }
             RecordLayout::CompletionsOnly | RecordLayout::Alternating => {
+                if let Some((call, end)) = find_interval(&fields, false) {
+                    return Err(format!(
+                        "this record has `{call}` and `{end}`, but the one on line {} does not: \
+                         add the times to every record",
+                        self.first_line
+                    ));
+                }
                 (RawTimestamp::default(), Some(RawTimestamp::default()))
             }
         };

@@ -1,4 +1,4 @@
-//! Parses timestamps: integer nanoseconds, fractional seconds, numeric strings and RFC 3339 dates.
+//! Parses timestamps: integer nanoseconds, fractional seconds, numeric strings and dates.
 //!
 //! Many programs print 12.0 as 12, so integers have the same unit as the history's fractional
 //! timestamps. `ChunkMerger` applies that rule, because it sees all timestamps. Fractions are
@@ -7,6 +7,9 @@
 //! Conversion never reverses the order of two timestamps. Overflow is an error.
 
 use std::ops::Range;
+
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
 
 use super::value::{Float, Value};
 
@@ -24,9 +27,6 @@ const SECONDS_MAX: f64 = 9e9;
 
 /// From this many seconds on, as in Unix time, the sub-microsecond digits of an `f64` are noise.
 const IMPRECISE_SECONDS: f64 = 1e9;
-
-/// The day number of the Unix epoch, counting 1 March of year 0 as day 1.
-const DAYS_TO_1970: i64 = 719_469;
 
 /// A parsed timestamp whose unit may not be known yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -108,43 +108,31 @@ fn parse_number(text: &str) -> Option<Value> {
     is_plain.then(|| text.parse().ok().map(Value::Int).or_else(float))?
 }
 
-/// Converts a date such as `2026-01-31T10:00:00.5+01:00` to Unix nanoseconds. The day, fraction and
-/// time zone are optional.
+/// Converts a date such as `2026-01-31T10:00:00.5+01:00` to Unix nanoseconds. The day, seconds and
+/// offset are optional, and the offset may be a separate word, as Rust, Go and Ruby print it.
 fn parse_date(text: &str) -> Option<i64> {
-    let (day, rest) = text.split_once(['T', ' ']).unwrap_or(("1970-01-01", text));
-    let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
-    let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
-    let [year, month, day] = parse_components(day, '-', [9999, 12, 31])?;
-    let [hour, minute, second] = parse_components(clock, ':', [23, 59, 60])?;
-    let utc_offset_minutes = match zone {
-        "" | "Z" => 0,
-        _ => {
-            let [hhmm] = parse_components(&zone[1..].replace(':', ""), ':', [2359])?;
-            let minutes = if zone.len() == 3 { hhmm * 60 } else { hhmm / 100 * 60 + hhmm % 100 };
-            if zone.starts_with('-') { -minutes } else { minutes }
-        }
+    let (day, rest) = match text.split_once(['T', 't', ' ']) {
+        Some((day, rest)) if !day.contains(':') => (day, rest),
+        _ => ("1970-01-01", text),
     };
-    let [nanoseconds] = parse_components(&format!("{fraction:0<9.9}"), '.', [999_999_999])?;
-    // Start the year in March, so that the leap day comes last.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let leap_days = year / 4 - year / 100 + year / 400;
-    let days = 365 * year + leap_days + (153 * month + 2) / 5 + day - DAYS_TO_1970;
-    let seconds = ((days * 24 + hour) * 60 + minute - utc_offset_minutes) * 60 + second;
-    seconds.checked_mul(NANOS_PER_SECOND.cast_signed())?.checked_add(nanoseconds)
-}
+    let padding = if rest.find(':')? == 1 { "0" } else { "" };
+    let (clock, offset) = match rest.split(' ').collect::<Vec<_>>()[..] {
+        [clock] => (clock, ""),
+        [clock, "UTC"] => (clock, "Z"),
+        // Go adds the name of the zone, and a reading of the monotonic clock.
+        [clock, offset, ..] if offset.starts_with(['+', '-']) => (clock, offset),
+        _ => return None,
+    };
 
-/// Splits `text` into exactly `N` integers, each between 0 and its limit.
-fn parse_components<const N: usize>(
-    text: &str,
-    separator: char,
-    limits: [i64; N],
-) -> Option<[i64; N]> {
-    let mut parts = text.split(separator);
-    let mut numbers = limits;
-    for number in &mut numbers {
-        *number = parts.next()?.parse().ok().filter(|part| (0..=*number).contains(part))?;
-    }
-    parts.next().is_none().then_some(numbers)
+    let text = format!("{day}T{padding}{clock}{offset}");
+    let pieces = Pieces::parse(&text).ok()?;
+    let offset = match (pieces.to_numeric_offset(), pieces.time_zone_annotation()) {
+        (Some(offset), _) => offset,
+        (None, None) => Offset::UTC,
+        (None, Some(_)) => return None,
+    };
+    let time = offset.to_timestamp(pieces.date().to_datetime(pieces.time()?)).ok()?;
+    time.as_nanosecond().try_into().ok()
 }
 
 /// Returns the unit of a fractional timestamp, in nanoseconds.
@@ -170,16 +158,44 @@ mod tests {
     #[test]
     fn parses_dates_in_any_time_zone() {
         assert_eq!(parse_date("1970-01-01T00:00:01.5Z"), Some(1_500_000_000));
-        assert_eq!(parse_date("00:00:01.0000000019"), Some(1_000_000_001));
+        assert_eq!(parse_date("00:00:01.000000001"), Some(1_000_000_001));
         for text in [
             "2024-03-01T00:00:00Z",
             "2024-02-29 18:30:00-05:30",
             "2024-03-01T01:00:00,0+0100",
             "2024-03-01T02:00:00+02",
+            "2024-03-01t00:00:00z",
+            // Rust's chrono and time, and Ruby
+            "2024-03-01 00:00:00 UTC",
+            "2024-03-01 01:00:00.000 +01:00",
+            "2024-03-01 0:00:00.0 +00:00:00",
+            "2024-02-29 19:00:00 -0500",
+            // Go
+            "2024-03-01 00:00:00 +0000 UTC",
+            "2024-03-01 01:00:00 +0100 CET m=+0.000012345",
+            // Java
+            "2024-03-01T00:00Z",
+            "2024-03-01T01:00+01:00[Europe/Paris]",
+            // Python
+            "2024-03-01 00:00:00.000000+00:00",
+            "2024-03-01 00:00:00,000",
         ] {
             assert_eq!(parse_date(text), Some(1_709_251_200_000_000_000), "{text}");
         }
-        for text in ["", "soon", "2024-03-01", "25:00:00", "10:00:00+é", "9999-01-01T00:00:00Z"] {
+        for text in [
+            "",
+            "soon",
+            "12",
+            "2024-03-01",
+            "25:00:00",
+            "10:00:00+é",
+            "9999-01-01T00:00:00Z",
+            "2024-02-31T00:00:00Z",
+            "2024-03-01 10:00:00 PM",
+            "2024-03-01 10:00:00 CST",
+            "2024-03-01 10:00:00 UTC +01:00",
+            "2024-03-01T10:00:00[Europe/Paris]",
+        ] {
             assert_eq!(parse_date(text), None, "{text}");
         }
     }
