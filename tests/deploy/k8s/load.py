@@ -97,4 +97,4 @@ class Load:
         history = Path(f"{self.account}.jsonl")
         history.write_text("".join(json.dumps(event) + "\n" for event in self.events[:]))
         check = f"./sixbells-checker check {history} --model counter"
-        sh(f"{check} --require-evidence" if linearizable else f"set +e; {check}; [ $? = 1 ]")
+        sh(check if linearizable else f"set +e; {check}; [ $? = 1 ]")

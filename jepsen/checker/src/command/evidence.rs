@@ -1,19 +1,17 @@
 //! Detects histories that are valid only because almost nothing happened.
 //!
 //! If clients could not connect, or never read or wrote anything, even a broken system produces a
-//! valid history. The report then says so, and `--require-evidence` makes the verdict unknown.
+//! valid history. The report then says so, and by default the verdict is unknown.
 
 use super::offline::{ModelConfig, ModelName};
+use crate::evidence::{
+    ENOUGH_SUCCESSES, UNCHANGED_STATE, changes_initial_state, too_few_successes,
+};
 use crate::history::{Operation, Outcome, Value};
 use crate::linearizable::Witness;
 use crate::model::{AddAndGetCounter, HistoryModel, is_empty_marker};
 use crate::report::{Check, Exit, Report};
 use crate::{OpError, Verdict};
-
-/// This many successful operations are enough, however many others failed.
-const ENOUGH_SUCCESSES: usize = 100;
-/// With fewer successes, at least one in this many operations must have succeeded.
-const OPERATIONS_PER_SUCCESS_MAX: usize = 10;
 
 /// How an operation of a built-in model accesses the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,10 +72,8 @@ pub(super) fn stays_initial<M: HistoryModel>(
     let initial = model.initial();
     for source in witness.orders.iter().flat_map(|order| &order.calls) {
         let (calls, _) = model.calls(std::slice::from_ref(&operations[*source as usize]))?;
-        for call in calls {
-            if model.step(&initial, &call.input, call.answer()).as_ref() != Some(&initial) {
-                return Ok(false);
-            }
+        if calls.iter().any(|call| changes_initial_state(model, &initial, call)) {
+            return Ok(false);
         }
     }
     Ok(true)
@@ -165,19 +161,14 @@ impl Evidence {
 
     /// Returns what the history is missing, if anything.
     fn shortfall(&self) -> Option<String> {
-        let Self { operations, successes, .. } = *self;
-        if successes == 0 {
-            Some("no operation succeeded".to_owned())
-        } else if successes < ENOUGH_SUCCESSES
-            && successes * OPERATIONS_PER_SUCCESS_MAX < operations
-        {
-            Some(format!("only {successes} of {operations} operations succeeded"))
+        if let Some(shortfall) = too_few_successes(self.successes, self.operations) {
+            Some(shortfall)
         } else if !self.read_succeeded && (self.read_attempted || !self.update_observed) {
             Some("no read succeeded".to_owned())
         } else if self.write_attempted && !self.state_changed {
             Some("no write succeeded or was observed".to_owned())
         } else if self.stayed_initial {
-            Some("no operation changed the state of the model".to_owned())
+            Some(UNCHANGED_STATE.to_owned())
         } else {
             None
         }

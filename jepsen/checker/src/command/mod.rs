@@ -177,7 +177,7 @@ mod tests {
             ["history", "junit", "html"].map(|name| folder.path().join(name).display().to_string());
         let check = |result: &str| {
             fs::write(&file, history.replace("RESULT", result)).unwrap();
-            let args = ["model", &file, "--require-evidence", "--junit", &junit, "--html", &html];
+            let args = ["model", &file, "--junit", &junit, "--html", &html];
             CustomCli::try_parse_from(args).unwrap().check.run_with(&model)
         };
 

@@ -36,14 +36,16 @@
 //! The counter is the only point of contention between threads. To record Jepsen-style events
 //! instead of typed calls, use [`history::Recorder`](crate::history::Recorder).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::budget::Budget;
 use crate::call::Call;
+use crate::evidence::{UNCHANGED_STATE, changes_initial_state, too_few_successes};
 use crate::linearizable::check;
 use crate::model::Model;
+use crate::report::Report;
 
 /// Time limit of [`Recorder::assert_linearizable`].
 const ASSERT_TIME: Duration = Duration::from_mins(1);
@@ -62,6 +64,8 @@ struct RecorderState<I, O> {
     clock: CachePadded<AtomicU64>,
     start: Instant,
     next_process: AtomicU64,
+    /// The number of calls that failed, which the journals omit.
+    failures: AtomicUsize,
     journals: Mutex<Vec<Arc<Journal<I, O>>>>,
 }
 
@@ -116,6 +120,7 @@ impl<I, O> Recorder<I, O> {
             clock: CachePadded::default(),
             start: Instant::now(),
             next_process: AtomicU64::new(0),
+            failures: AtomicUsize::new(0),
             journals: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -154,11 +159,28 @@ impl<I: Clone, O: Clone> Recorder<I, O> {
     ///
     /// Panics with an explanation and the conflicting calls if the history is not linearizable.
     ///
-    /// Also panics if the history is empty, or the check exceeds 60 s or 1 GiB. For other limits,
-    /// pass [`calls`](Self::calls) to [`check`].
+    /// Also panics if there was almost nothing to check: fewer than 100 calls succeeded and they
+    /// are less than 10% of all calls, or no call changed the state of the model. So does a check
+    /// that exceeds 60 s or 1 GiB. To accept such a history, or for other limits, pass
+    /// [`calls`](Self::calls) to [`check`].
     #[track_caller]
     pub fn assert_linearizable<M: Model<Input = I, Output = O>>(&self, model: &M) {
-        check(&self.calls(), model, &mut Budget::new(ASSERT_TIME, ASSERT_BYTES)).unwrap();
+        let calls = self.calls();
+        let attempts = calls.len() + self.shared.failures.load(Ordering::Relaxed);
+        let witness = check(&calls, model, &mut Budget::new(ASSERT_TIME, ASSERT_BYTES)).unwrap();
+
+        let successes = calls.iter().filter(|call| call.returned.is_some()).count();
+        if let Some(shortfall) = too_few_successes(successes, attempts) {
+            panic!("{}: {shortfall}", Report::WEAK_EVIDENCE);
+        }
+
+        let initial = model.initial();
+        let mut steps = witness.orders.iter().flat_map(|order| &order.calls);
+        assert!(
+            steps.any(|call| changes_initial_state(model, &initial, &calls[*call as usize])),
+            "{}: {UNCHANGED_STATE}",
+            Report::WEAK_EVIDENCE
+        );
     }
 }
 
@@ -324,6 +346,7 @@ impl<I, O> Invocation<'_, I, O> {
     /// Records that the call had no effect and never will.
     pub fn fail(self) {
         lock(&self.client.journal.0).pop();
+        self.client.shared.failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records an unknown outcome: the call may have taken effect, or may still do so.

@@ -137,6 +137,27 @@ fn lost_update_fails_assertion() {
     recorder.assert_linearizable(&counter());
 }
 
+#[test]
+#[should_panic(expected = "almost nothing to check: only 1 of 1001 operations succeeded")]
+fn assertion_needs_enough_successes() {
+    let recorder = Recorder::new();
+    let mut client = recorder.client();
+    client.call((), || 0);
+    for _ in 0..1000 {
+        client.invoke(()).fail();
+    }
+    recorder.assert_linearizable(&counter());
+}
+
+#[test]
+#[should_panic(expected = "almost nothing to check: no operation changed the state")]
+fn assertion_needs_a_change_of_state() {
+    let recorder = Recorder::new();
+    recorder.client().call((), || 0);
+    recorder
+        .assert_linearizable(&Spec::new(0, |count: &u64, (): &(), _: Option<&u64>| Some(*count)));
+}
+
 /// Timestamps must agree with the logical clock, even if a thread is preempted between reading
 /// them.
 #[test]

@@ -47,7 +47,7 @@ fn model_may_return_several_states() {
                   *'"output":2,"state":2}') states 2 ;;"#;
     let toss = || json!({"f": "toss"});
     let look = |side: u8| json!({"f": "look", "output": side});
-    check_with_script(coin, &[toss(), look(2), toss(), look(1)], &["--require-evidence"])
+    check_with_script(coin, &[toss(), look(2), toss(), look(1)], &[])
         .assert_verdict(0, "holds for 4 operations");
     check_with_script(coin, &[toss(), look(2), look(1)], &[])
         .assert_verdict(1, "process c called look and got 1");
@@ -258,7 +258,7 @@ fn evidence_needs_a_change_of_state() {
     ] {
         let operations =
             [json!({"f": "set", "type": outcome}), json!({"f": "look", "output": seen})];
-        check_with_script(cases, &operations, &["--require-evidence"]).assert_verdict(code, part);
+        check_with_script(cases, &operations, &[]).assert_verdict(code, part);
     }
 }
 

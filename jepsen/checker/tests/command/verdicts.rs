@@ -299,6 +299,6 @@ fn drained_nil_is_rejected() {
 
 #[test]
 fn unknown_read_is_no_evidence() {
-    check(&records("a 1 2 write 1; a 3 4 read nil"), "register --nil-unknown --require-evidence")
+    check(&records("a 1 2 write 1; a 3 4 read nil"), "register --nil-unknown")
         .assert_verdict(UNKNOWN, "");
 }

@@ -33,7 +33,7 @@ use crate::terminal::ColorChoice;
 use crate::transactions;
 use crate::{OpError, Verdict, errln};
 use anyhow::Context;
-use clap::{ArgGroup, Args, ValueEnum};
+use clap::{ArgAction, ArgGroup, Args, ValueEnum};
 
 use self::custom::CustomCheck;
 use self::time_scale::{TimeScale, TimeSource, TimeUnit};
@@ -122,7 +122,8 @@ pub struct CheckArgs {
     allow_unknown: bool,
     /// Exit with 2 if there was almost nothing to check: no read or no write succeeded, or nearly
     /// every operation failed. Takes precedence over `--allow-unknown`.
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_evidence: bool,
     /// Print one JSON object instead of text.
     #[arg(long)]
