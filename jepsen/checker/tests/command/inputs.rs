@@ -663,3 +663,33 @@ fn malformed_time_is_quoted_in_every_format() {
         }
     }
 }
+
+/// Each client has its own replica, and the replicas never synchronize.
+#[test]
+fn files_of_single_clients_need_merge_or_each() {
+    let file = |client: &str, value: u8| {
+        let record = |fields: &str, step: u8| {
+            let call = 10 * step + value;
+            format!("{{{client} {fields} :call {call} :return {call}}}\n")
+        };
+        record(&format!(":f :txn :value [[:append 1 {value}]]"), 1)
+            + &record(":f :txn :value [[:r 1 nil]] :type :info", 2)
+            + &record(&format!(":f :txn :value [[:r 1 [{value}]]]"), 3)
+    };
+    let check = |first: &str, second: &str, options: &str| {
+        let arguments = format!("a b --model {options}");
+        let arguments: Vec<_> = arguments.split(' ').collect();
+        findings::check_files(&[("a", first), ("b", second)], &arguments)
+    };
+
+    for model in ["append", "list-append"] {
+        for [a, b] in [[file(":client 1", 1), file(":client 2", 2)], [file("", 1), file("", 2)]] {
+            check(&a, &b, model)
+                .assert_verdict(254, "--merge if the files are one history, or --each");
+            check(&a, &b, &format!("{model} --merge")).assert_verdict(1, "invalid");
+            check(&a, &b, &format!("{model} --each")).assert_verdict(0, "2 histories");
+        }
+        let whole = findings::sequential("txn [[:append 1 1]]; txn [[:r 1 [1]]]");
+        check(&whole, &whole, model).assert_verdict(0, "2 histories");
+    }
+}

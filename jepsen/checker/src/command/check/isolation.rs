@@ -6,6 +6,7 @@
 
 use std::time::Instant;
 
+use super::single_client::Clients;
 use super::{
     CheckArgs, FileResult, HistorySource, LINE_ORDER_NOTE, skipped_notes, substitute_names,
     unsupported,
@@ -33,13 +34,15 @@ impl CheckArgs {
         let input = source.as_stream();
         let model = self.model_config(self.keyed);
 
-        let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());
+        let init =
+            || (Transactions::new(workload), [0_usize; 3], Evidence::default(), Clients::default());
         let (streamed, hints) = fold_with_hints(
             input,
             self.format.into(),
             &time_field,
             init,
-            |(all, counts, evidence), operation| {
+            |(all, counts, evidence, clients), operation| {
+                clients.record(operation);
                 evidence.record(&model, operation);
                 counts[operation.outcome as usize] += 1;
                 is_untimed &= unsupported::is_untimed(Clock::Nanoseconds, operation);
@@ -47,7 +50,7 @@ impl CheckArgs {
             },
         )?;
         let StreamedHistory {
-            of: (mut transactions, [ok, fail, info], evidence),
+            of: (mut transactions, [ok, fail, info], evidence, clients),
             name,
             clock,
             skipped,
@@ -113,7 +116,9 @@ impl CheckArgs {
             line = culprit.map_or(0, |index| history.line(index));
         }
 
-        Ok(FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line))
+        let result =
+            FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line);
+        Ok(FileResult { may_be_one_client: clients.may_be_one(hints), ..result })
     }
 }
 

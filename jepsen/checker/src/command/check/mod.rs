@@ -36,6 +36,7 @@ use anyhow::Context;
 use clap::{ArgAction, ArgGroup, Args, ValueEnum};
 
 use self::custom::CustomCheck;
+use self::single_client::Clients;
 use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::follow::{FollowOptions, FollowOutcome};
@@ -49,6 +50,7 @@ mod isolation;
 mod merge;
 mod options;
 mod progress;
+mod single_client;
 #[cfg(test)]
 mod tests;
 mod time_scale;
@@ -75,6 +77,9 @@ pub struct CheckArgs {
     /// timestamps from one clock, and distinct process IDs.
     #[arg(long, conflicts_with = "follow")]
     merge: bool,
+    /// Check each file as a separate history, even if each has a single client.
+    #[arg(long, conflicts_with = "merge")]
+    each: bool,
     /// Treat values as [key value] pairs, and check each key as a separate object.
     #[arg(long)]
     keyed: bool,
@@ -193,12 +198,9 @@ impl CheckArgs {
 
     /// Checks every history with the `custom` model or else the built-in one, and reports the results.
     fn check_files(&self, custom: Option<CustomCheck<'_>>) -> anyhow::Result<Exit> {
-        if let Err(error) = self.check_file_count().and_then(|()| self.check_output_paths()) {
-            if let Some(path) = &self.junit {
-                stale_junit::replace(path, &error.0);
-            }
-            return Err(error.into());
-        }
+        self.check_file_count()
+            .and_then(|()| self.check_output_paths())
+            .map_err(|error| self.refuse(error))?;
 
         let results: Vec<anyhow::Result<FileResult>> = match (self.follow, self.files.as_slice()) {
             (true, [file]) => vec![self.follow(file)],
@@ -208,6 +210,13 @@ impl CheckArgs {
                 .map(|file| self.check_source(&HistorySource::from_arg(file)?, custom))
                 .collect(),
         };
+
+        let is_partial = |result: &anyhow::Result<FileResult>| {
+            result.as_ref().is_ok_and(|result| result.may_be_one_client)
+        };
+        if !self.each && results.len() > 1 && results.iter().all(is_partial) {
+            return Err(self.refuse(BadArguments(single_client::REFUSAL.to_owned())));
+        }
 
         let mut reports = Vec::new();
         let mut annotations = Vec::new();
@@ -247,6 +256,14 @@ impl CheckArgs {
             return Err(error);
         }
         Ok(self.exit(&reports))
+    }
+
+    /// Rejects the arguments, and replaces the JUnit report of an earlier run.
+    fn refuse(&self, error: BadArguments) -> anyhow::Error {
+        if let Some(path) = &self.junit {
+            stale_junit::replace(path, &error.0);
+        }
+        error.into()
     }
 
     /// Whether an unknown verdict among `reports` passes.
@@ -301,7 +318,7 @@ impl CheckArgs {
         if let Some(report) = reports.iter().find(|report| report.exit() == worst)
             && reports.len() > 1
         {
-            if worst == Exit::Invalid {
+            if worst == Exit::Invalid && !self.each {
                 writeln!(out, "{SEPARATE_FILES_HINT}")?;
             }
             let count = reports.len();
@@ -362,11 +379,12 @@ struct FileResult {
     file: String,
     /// The line of the offending operation, or 0 if there is none.
     line: usize,
+    may_be_one_client: bool,
 }
 
 impl FileResult {
     fn new(report: Report, page: Option<String>, line: usize) -> Self {
-        Self { file: report.subject.clone(), report, page, line }
+        Self { file: report.subject.clone(), report, page, line, may_be_one_client: false }
     }
 }
 
@@ -612,7 +630,12 @@ impl CheckArgs {
             }
             _ => None,
         };
-        Ok(FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line))
+
+        let mut clients = Clients::default();
+        paired.operations.iter().for_each(|operation| clients.record(operation));
+        let result =
+            FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line);
+        Ok(FileResult { may_be_one_client: clients.may_be_one(paired.hints), ..result })
     }
 
     /// Reads the operations. The events are kept only if the page or the model needs them.

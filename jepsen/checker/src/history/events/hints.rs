@@ -9,6 +9,8 @@ pub(crate) struct InputHints {
     pub(crate) in_seconds: bool,
     /// Whether each operation was a single record, to which `--time-field` does not apply.
     pub(crate) has_records: bool,
+    /// Whether no record names its client, so that the parser has made up the processes.
+    pub(crate) is_anonymous: bool,
     /// The unit of the timestamps, if a field name such as `start_ms` states it.
     pub(crate) nanos_per_tick: Option<u64>,
 }

@@ -215,6 +215,8 @@ pub(crate) struct RecordConverter {
     awaits_completion: bool,
     /// Whether any counter update has separate input or output fields, and so may return a total.
     has_totals: bool,
+    /// Whether any record names its client.
+    has_clients: bool,
     /// Whether any record has a return time, even an infinite one.
     has_return_times: bool,
     timeouts: TimeoutColumn,
@@ -260,6 +262,7 @@ impl RecordConverter {
             pending: Vec::new(),
             awaits_completion: false,
             has_totals: false,
+            has_clients: false,
             has_return_times: false,
             timeouts: TimeoutColumn::default(),
             deferred: Vec::new(),
@@ -292,6 +295,7 @@ impl RecordConverter {
             };
         }
 
+        self.has_clients |= raw_process.is_some();
         let record = RawRecord { line, sequence: self.count, raw_process, fields };
         self.count += 1;
         let timeout = get_field(&record.fields, &["timeout"]);
@@ -464,7 +468,8 @@ impl RecordConverter {
             _ => None,
         };
         let ambiguous_timeout = self.timeouts.is_ambiguous();
-        InputHints { ambiguous_timeout, nanos_per_tick, ..InputHints::default() }
+        let is_anonymous = !self.has_clients;
+        InputHints { ambiguous_timeout, is_anonymous, nanos_per_tick, ..InputHints::default() }
     }
 
     /// Converts the records with a `timeout` of 1, now that the whole column is known.
