@@ -291,7 +291,7 @@ impl FollowSession {
                     self.latest_time = self.latest_time.max(completion.time);
                     if let Some(mut operation) = self.in_flight.remove(&number) {
                         operation.complete(completion);
-                        self.push(&operation)?;
+                        self.push(operation)?;
                     }
                 }
             }
@@ -301,13 +301,14 @@ impl FollowSession {
     }
 
     /// Passes a completed operation to the checker, unless it definitely had no effect.
-    fn push(&mut self, operation: &Operation) -> anyhow::Result<()> {
-        self.evidence.record(&self.model, operation);
-        self.saw_tag |= crate::tags::has_tag(operation);
+    fn push(&mut self, mut operation: Operation) -> anyhow::Result<()> {
+        self.model.nest_cas(&mut operation);
+        self.evidence.record(&self.model, &operation);
+        self.saw_tag |= crate::tags::has_tag(&operation);
         if operation.outcome == Outcome::Fail {
             return Ok(());
         }
-        let pushed = self.stream.push(operation);
+        let pushed = self.stream.push(&operation);
         Ok(pushed.map_err(|reason| self.input_error(operation.index, &reason))?)
     }
 
@@ -363,7 +364,7 @@ impl FollowSession {
         for number in 0..self.invocations {
             let Some(mut operation) = self.in_flight.remove(&number) else { continue };
             operation.give_up();
-            self.push(&operation)?;
+            self.push(operation)?;
         }
         if let Some(outcome) = self.advance(NEVER)? {
             return Ok(outcome);

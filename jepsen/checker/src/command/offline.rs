@@ -159,6 +159,24 @@ impl ModelConfig {
         KeyValue::parse_version(version)
     }
 
+    /// Rewrites the `[key from to]` of a compare-and-set as `[key [from to]]`. With versions, the
+    /// middle element could be one, so that form stays an error.
+    pub(super) fn nest_cas(&self, operation: &mut Operation) {
+        let has_keyed_cas =
+            self.name == ModelName::Kv || self.name == ModelName::CasRegister && self.keyed;
+        if !has_keyed_cas || operation.f != "cas" {
+            return;
+        }
+        for value in [&mut operation.input, &mut operation.value] {
+            if let Value::Vector(items) | Value::List(items) = value
+                && items.len() == 3
+            {
+                let change = items.split_off(1);
+                items.push(Value::Vector(change));
+            }
+        }
+    }
+
     /// Whether `operation` requires its key to have a certain value or version.
     pub(super) fn is_conditional(&self, operation: &Operation) -> bool {
         operation.f == "cas" || self.version(&operation.input).is_some()

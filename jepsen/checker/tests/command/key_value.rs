@@ -384,3 +384,13 @@ fn refusal_between_two_sightings_of_a_state_needs_no_search() {
         check(&records(operations), &format!("{model} --memory 0")).assert_verdict(code, part);
     }
 }
+
+#[test]
+fn cas_may_be_written_as_key_from_to() {
+    for options in ["kv", "cas-register --keyed", "kv --follow --idle 0"] {
+        for (seen, code, part) in [(2, 0, "holds for 3"), (1, 1, "cas from 1 to 2")] {
+            let operations = format!("write [7 1]; cas [7 1 2]; read [7 {seen}]");
+            check(&crate::findings::sequential(&operations), options).assert_verdict(code, part);
+        }
+    }
+}

@@ -648,16 +648,21 @@ impl CheckArgs {
             return Ok((Operations::from_paired(&history, clock, operations), Some(history)));
         }
 
+        let model = self.model_config(false);
+        let normalize = |operation: &mut Operation| {
+            lowercase_name(operation);
+            model.nest_cas(operation);
+        };
         let has_versions = self.model() == ModelName::VersionedKv;
         if self.html.is_none() && !has_versions {
             let mut paired = source.operations(self.format.into(), &time_field)?;
-            paired.operations.iter_mut().for_each(lowercase_name);
+            paired.operations.iter_mut().for_each(normalize);
             return Ok((paired, None));
         }
 
         let mut history = source.history(self.format.into(), &time_field)?;
         let (clock, mut operations) = history.operations()?;
-        operations.iter_mut().for_each(lowercase_name);
+        operations.iter_mut().for_each(normalize);
         if has_versions {
             versions::attach(&mut history, &mut operations)?;
         }
