@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use sixbells_checker::command::BadArguments;
 use sixbells_checker::transactions::Level;
@@ -70,9 +71,10 @@ pub struct Options {
     #[arg(long, value_enum, default_value = "constant")]
     #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) latency_dist: LatencyDistribution,
-    /// Faults to inject, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
-    pub(crate) nemesis: Vec<Fault>,
+    /// Faults to inject, separated by commas. Default: every fault that a service file supports, or
+    /// none for Maelstrom nodes.
+    #[arg(long, value_parser = fault_parser(), value_delimiter = ',', value_name = "FAULTS")]
+    nemesis: Vec<Option<Fault>>,
     /// Time between injecting and healing faults. Default: 3 to 10, so that every node is isolated
     /// within the time limit, or less if needed to inject each kind of fault.
     #[arg(long, value_name = "SECONDS", value_parser = parse_positive)]
@@ -119,14 +121,25 @@ impl Options {
         self.rate.unwrap_or(default)
     }
 
+    /// Returns the faults in `--nemesis`, or `default` if the option is absent.
+    pub(crate) fn faults_or(&self, default: Vec<Fault>) -> Result<Vec<Fault>, BadArguments> {
+        match self.nemesis[..] {
+            [] => Ok(default),
+            [None] => Ok(Vec::new()),
+            _ => self.nemesis.iter().copied().collect::<Option<_>>().ok_or_else(|| {
+                BadArguments("--nemesis none cannot be combined with a fault".to_owned())
+            }),
+        }
+    }
+
     /// Returns the time between nemesis steps for a cluster of `nodes` nodes, in seconds.
-    pub(crate) fn nemesis_interval(&self, nodes: usize) -> f64 {
+    pub(crate) fn nemesis_interval(&self, faults: &[Fault], nodes: usize) -> f64 {
         let to_fit = |faults: usize| {
             self.time_limit / (2.0 * f64::from(u32::try_from(faults).unwrap_or(u32::MAX).max(1)))
         };
         // A fault that is shorter than an election tests little.
-        let preferred = to_fit(faults_in_two_rounds(&self.nemesis, nodes)).clamp(3.0, 10.0);
-        self.nemesis_interval.unwrap_or(preferred.min(to_fit(self.nemesis.len())))
+        let preferred = to_fit(faults_in_two_rounds(faults, nodes)).clamp(3.0, 10.0);
+        self.nemesis_interval.unwrap_or(preferred.min(to_fit(faults.len())))
     }
 
     /// Returns the number of clients for `--node-count` nodes.
@@ -174,6 +187,13 @@ impl Options {
             .map(|one| (0..count).filter(|other| are_adjacent(one, *other)).collect())
             .collect()
     }
+}
+
+/// Parses the name of a fault, or `none`.
+fn fault_parser() -> impl TypedValueParser<Value = Option<Fault>> {
+    let faults = Fault::value_variants().iter().filter_map(Fault::to_possible_value);
+    let names = faults.chain([PossibleValue::new("none").help("Inject no faults")]);
+    PossibleValuesParser::new(names).map(|name| Fault::from_str(&name, false).ok())
 }
 
 fn parse_number(text: &str) -> Result<f64, String> {
@@ -231,13 +251,24 @@ mod tests {
 
     #[test]
     fn default_nemesis_interval_fits_every_fault() {
-        let interval =
-            |args: &str| options(&format!("-w echo {args}")).nemesis_interval(3).to_string();
+        let interval = |args: &str| {
+            let options = options(&format!("-w echo {args}"));
+            options.nemesis_interval(&options.faults_or(Vec::new()).unwrap(), 3).to_string()
+        };
         assert_eq!(interval("--nemesis kill,partition --time-limit 10"), "2.5");
         assert_eq!(interval("--nemesis kill,partition --time-limit 20"), "3");
         assert_eq!(interval("--nemesis kill,partition --time-limit 70"), "5");
         assert_eq!(interval("--nemesis kill,partition --time-limit 600"), "10");
         assert_eq!(interval("--nemesis kill --time-limit 10 --nemesis-interval 7"), "7");
+    }
+
+    #[test]
+    fn listed_faults_replace_the_default() {
+        let faults = |args| options(&format!("-w echo {args}")).faults_or(vec![Fault::Kill]).ok();
+        assert_eq!(faults(""), Some(vec![Fault::Kill]));
+        assert_eq!(faults("--nemesis pause,delay"), Some(vec![Fault::Pause, Fault::Delay]));
+        assert_eq!(faults("--nemesis none"), Some(Vec::new()));
+        assert_eq!(faults("--nemesis none,kill"), None);
     }
 
     #[test]

@@ -211,7 +211,7 @@ has = "true"
     // Without `cas`, every anomaly involves a read, whatever the timing.
     let (without_cas, _) = text.split_once("[cas]").unwrap();
     fs::write(&file, without_cas.replace("nodes = 1", "nodes = 3")).unwrap();
-    let output = run_service(folder.path(), &file, "--time-limit 6");
+    let output = run_service(folder.path(), &file, "--nemesis none --time-limit 6");
     let (code, message) = code_and_last_line(&output);
     assert!(code == Some(1) && message.contains("read"), "{output:?}");
     fs::write(&file, text.replace("[ready]", "[raedy]")).unwrap();
@@ -249,7 +249,7 @@ fn requests_bypass_the_proxy_in_the_environment() {
 
     let output = Command::new(env!("CARGO_BIN_EXE_sixbells-test"))
         .arg(write_service_file(folder.path(), "register", &REGISTER))
-        .args(["--seed", "7", "--time-limit", "5", "--rate", "20", "--store"])
+        .args(["--nemesis", "none", "--seed", "7", "--time-limit", "5", "--rate", "20", "--store"])
         .arg(folder.path())
         .env("ALL_PROXY", format!("http://{}", proxy.local_addr().unwrap()))
         .env_remove("NO_PROXY")
@@ -311,7 +311,7 @@ done"#;
 fn report_names_a_node_that_served_no_request() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_half_working_service(folder.path());
-    let output = run_service(folder.path(), &file, "--time-limit 5 --rate 20");
+    let output = run_service(folder.path(), &file, "--nemesis none --time-limit 5 --rate 20");
 
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(report.contains("no request to n2 succeeded"), "{output:?}");
@@ -324,7 +324,8 @@ fn availability_is_checked_for_a_service() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_half_working_service(folder.path());
     for (required, verdict) in [("total", "invalid"), ("0", "valid")] {
-        let arguments = format!("--time-limit 5 --rate 20 --availability {required}");
+        let arguments =
+            format!("--nemesis none --time-limit 5 --rate 20 --availability {required}");
         let output = run_service(folder.path(), &file, &arguments);
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(report.contains(&format!("availability: {verdict}")), "{report}");
@@ -345,7 +346,8 @@ fn each_model_detects_data_lost_by_a_kill() {
     ];
     for (model, requests) in models {
         let file = write_service_file(folder.path(), model, requests);
-        let output = run_service(folder.path(), &file, "--time-limit 0.5 --rate 300");
+        let output =
+            run_service(folder.path(), &file, "--nemesis none --time-limit 0.5 --rate 300");
         assert_eq!(code_and_last_line(&output).0, Some(0), "{model}: {output:?}");
         assert!(!folder.path().join("latest/data").exists(), "a valid run must remove its data");
         let kills =
@@ -354,6 +356,18 @@ fn each_model_detects_data_lost_by_a_kill() {
         assert_eq!(code_and_last_line(&output).0, Some(1), "{model}: {output:?}");
         assert!(folder.path().join("latest/data").exists());
     }
+}
+
+#[test]
+fn service_without_storage_fails_by_default() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_service_file(folder.path(), "counter", &[("add", "/add", true)]);
+    let output = run_service(folder.path(), &file, "--time-limit 8");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("faults: kill, pause\n"),
+        "{output:?}"
+    );
 }
 
 /// If the service file classifies a missing key as an error, data loss must not pass as valid.
@@ -379,8 +393,11 @@ fn service_file_mistakes_are_explained() {
     let good = fs::read_to_string(&file).unwrap();
     let verdict = |text: String, code| {
         fs::write(&file, text).unwrap();
-        let (actual, verdict) =
-            code_and_last_line(&run_service(folder.path(), &file, "--time-limit 5 --rate 20"));
+        let (actual, verdict) = code_and_last_line(&run_service(
+            folder.path(),
+            &file,
+            "--nemesis none --time-limit 5 --rate 20",
+        ));
         assert_eq!(actual, Some(code), "{verdict}");
         verdict
     };
@@ -455,7 +472,7 @@ fn service_that_stops_accepting_updates_has_no_verdict() {
      echo "$request" | sed 's/.*"value":\([0-9]*\).*/\1/' > element; echo '{"type":"ok"}'; fi ;;"#;
     let file = write_scripted_service(folder.path(), cases);
 
-    let output = run_service(folder.path(), &file, "--time-limit 3 --concurrency 1");
+    let output = run_service(folder.path(), &file, "--nemesis none --time-limit 3 --concurrency 1");
     let (code, verdict) = code_and_last_line(&output);
     assert!(code == Some(2) && verdict.contains("without faults: read only"), "{output:?}");
 }
@@ -510,7 +527,7 @@ fn redirected_update_is_not_recorded_as_done() {
     let folder = tempfile::tempdir().unwrap();
     let redirect_odd =
         |value| if value % 2 == 1 { "302 Found\r\nlocation: /read" } else { "200 OK" };
-    let output = serve_beside(folder.path(), "", redirect_odd);
+    let output = serve_beside(folder.path(), "--nemesis none", redirect_odd);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
 }
 
@@ -622,7 +639,7 @@ fn run_quorum_register(bug: &str) -> (Option<i32>, String) {
 
     let seed = RandomState::new().hash_one(());
     println!("seed {seed}");
-    let arguments = format!("--nemesis kill,partition --time-limit 60 --seed {seed}");
+    let arguments = format!("--seed {seed}");
     code_and_last_line(&run_service(folder.path(), &file, &arguments))
 }
 

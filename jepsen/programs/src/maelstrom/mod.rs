@@ -96,6 +96,7 @@ struct NodeFailure {
 /// The state of a running Maelstrom test. Times are nanoseconds since it started.
 struct MaelstromTest<'a> {
     options: &'a Options,
+    faults: Vec<Fault>,
     clock: TestClock,
     interrupted: Arc<AtomicBool>,
     nodes: Vec<Node>,
@@ -131,7 +132,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         let reason = "--simulated-time requires Linux, because it uses /proc to detect idle nodes";
         return Err(BadArguments(reason.to_owned()).into());
     }
-    if options.node_count == 1 && options.nemesis.contains(&Fault::Partition) {
+    let faults = options.faults_or(Vec::new())?;
+    if options.node_count == 1 && faults.contains(&Fault::Partition) {
         return Err(BadArguments("a partition requires at least two nodes".to_owned()).into());
     }
 
@@ -156,6 +158,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let config = WorkloadConfig { seed, clients, level: options.consistency_models };
     let mut test = MaelstromTest {
         options,
+        faults,
         clock: if options.simulated_time {
             TestClock::Simulated(0)
         } else {

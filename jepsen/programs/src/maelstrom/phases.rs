@@ -26,8 +26,8 @@ impl MaelstromTest<'_> {
         let started = self.clock.now();
         let end = started + secs_to_nanos(self.options.time_limit);
         let rng = crate::generator::rng(self.rng.random(), 0);
-        let interval = secs_to_nanos(self.options.nemesis_interval(self.nodes.len()));
-        self.nemesis = Nemesis::new(rng, self.options.nemesis.clone(), interval);
+        let interval = secs_to_nanos(self.options.nemesis_interval(&self.faults, self.nodes.len()));
+        self.nemesis = Nemesis::new(rng, self.faults.clone(), interval);
 
         let mut next_request_at = started;
         while self.clock.now() < end {

@@ -188,7 +188,7 @@ impl MaelstromTest<'_> {
 
     /// Reports a requested fault that was never injected, or that had no effect.
     fn report_ineffective_faults(&self, report: &mut Report) {
-        if let Some(missing) = missing_fault(&self.events, &self.options.nemesis) {
+        if let Some(missing) = missing_fault(&self.events, &self.faults) {
             return report.gaps.push(missing);
         }
 
@@ -196,7 +196,7 @@ impl MaelstromTest<'_> {
         for (fault, affected, sent) in
             [(Fault::Partition, dropped, peer_messages), (Fault::Delay, delayed, server_messages)]
         {
-            if !self.options.nemesis.contains(&fault) || affected > 0 {
+            if !self.faults.contains(&fault) || affected > 0 {
                 continue;
             }
             let name = fault.name();

@@ -71,6 +71,7 @@ const OWNERLESS_CONNECTIONS_MAX: u64 = 10;
 /// The running cluster under test.
 struct ServiceTest<'a> {
     file: &'a ServiceFile,
+    faults: &'a [Fault],
     nodes: Vec<ServiceProcess>,
     outages: Arc<[Outages]>,
     proxies: Proxies,
@@ -87,12 +88,13 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         let reason = "--simulated-time works only with Maelstrom nodes, not with a service file";
         return Err(BadArguments(reason.to_owned()).into());
     }
-    if options.nemesis.contains(&Fault::Partition) && !cfg!(target_os = "linux") {
+    let faults = options.faults_or(file.supported_faults())?;
+    if faults.contains(&Fault::Partition) && !cfg!(target_os = "linux") {
         let reason = "partitioning a service requires Linux, because it uses /proc to find the \
                       node that opened a connection; remove `partition` from --nemesis";
         return Err(BadArguments(reason.to_owned()).into());
     }
-    if options.nemesis.contains(&Fault::Delay) && !file.has_links() {
+    if faults.contains(&Fault::Delay) && !file.has_links() {
         let reason = "a delay only affects the traffic that passes through the test's proxies: set \
                       `links` in the service file, or remove `delay` from --nemesis";
         return Err(BadArguments(reason.to_owned()).into());
@@ -128,13 +130,17 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         report.notes.push(warning);
     }
     report.notes.extend(file.default_status_note());
+    if !faults.is_empty() {
+        let names: Vec<_> = faults.iter().map(|fault| fault.name()).collect();
+        report.notes.push(format!("faults: {}", names.join(", ")));
+    }
 
-    let mut system = ServiceTest::new(&file, folder.path())?;
+    let mut system = ServiceTest::new(&file, &faults, folder.path())?;
     let result = system.run_phases(options, seed, clients, &recorder, &interrupted);
     let events = recorder.events();
-    match crate::maelstrom::missing_fault(&events, &options.nemesis) {
+    match crate::maelstrom::missing_fault(&events, &faults) {
         Some(gap) => report.gaps.push(gap),
-        None => system.report_fault_effects(&options.nemesis, &mut report),
+        None => system.report_fault_effects(&mut report),
     }
     drop(system);
     let final_checks = result.unwrap_or_else(|error| {
@@ -196,7 +202,7 @@ fn nodes_without_success(operations: &[Operation]) -> impl Iterator<Item = Strin
 }
 
 impl<'a> ServiceTest<'a> {
-    fn new(file: &'a ServiceFile, folder: &Path) -> anyhow::Result<Self> {
+    fn new(file: &'a ServiceFile, faults: &'a [Fault], folder: &Path) -> anyhow::Result<Self> {
         let (proxies, placeholders) = file.provision(folder)?;
         let nodes = placeholders
             .iter()
@@ -210,12 +216,12 @@ impl<'a> ServiceTest<'a> {
             })
             .collect();
         let outages = (0..file.nodes).map(|_| Outages::default()).collect();
-        Ok(Self { file, nodes, outages, proxies, placeholders, leader: 0 })
+        Ok(Self { file, faults, nodes, outages, proxies, placeholders, leader: 0 })
     }
 
-    /// Reports what the partitions have blocked, and any of the `faults` that had no effect.
-    fn report_fault_effects(&self, faults: &[Fault], report: &mut Report) {
-        if faults.contains(&Fault::Partition) {
+    /// Reports what the partitions have blocked, and any fault that had no effect.
+    fn report_fault_effects(&self, report: &mut Report) {
+        if self.faults.contains(&Fault::Partition) {
             let bytes = self.proxies.blocked_bytes();
             let connections = self.proxies.blocked_connections();
             let note =
@@ -238,7 +244,7 @@ impl<'a> ServiceTest<'a> {
                  open until the receiver has responded or closed it"
             ));
         }
-        if faults.contains(&Fault::Delay) && self.proxies.delayed_bytes() == 0 {
+        if self.faults.contains(&Fault::Delay) && self.proxies.delayed_bytes() == 0 {
             let gap = "no delay affected any traffic: the nodes must connect to each other on the \
                        ports {to_1}, {to_2} and so on";
             report.gaps.push(gap.to_owned());
@@ -337,8 +343,8 @@ impl<'a> ServiceTest<'a> {
         recorder: &Recorder,
         interrupted: &AtomicBool,
     ) -> anyhow::Result<()> {
-        let interval = secs_to_nanos(options.nemesis_interval(self.nodes.len()));
-        let mut nemesis = Nemesis::new(rng(seed, 3), options.nemesis.clone(), interval);
+        let interval = secs_to_nanos(options.nemesis_interval(self.faults, self.nodes.len()));
+        let mut nemesis = Nemesis::new(rng(seed, 3), self.faults.to_vec(), interval);
         let started = Instant::now();
         let end = secs_to_nanos(options.time_limit);
         // By how much slow restarts have delayed the schedule.

@@ -14,6 +14,7 @@ use super::model::{Capabilities, Model};
 use super::placeholders::Placeholders;
 use super::proxy::Proxies;
 use super::request::{RequestSpec, StatusMap};
+use crate::nemesis::Fault;
 
 /// A service file. Commands and requests may contain `{placeholders}`. See
 /// `jepsen/services/etcd.toml` for an example.
@@ -173,6 +174,18 @@ impl ServiceFile {
     /// Whether the nodes' traffic can pass through the proxies.
     pub(super) fn has_links(&self) -> bool {
         self.links.is_some()
+    }
+
+    /// Returns the faults that can affect this service on this platform.
+    pub(super) fn supported_faults(&self) -> Vec<Fault> {
+        let mut faults = vec![Fault::Kill, Fault::Pause];
+        if self.has_links() && self.nodes > 1 {
+            faults.push(Fault::Delay);
+            if cfg!(target_os = "linux") {
+                faults.push(Fault::Partition);
+            }
+        }
+        faults
     }
 
     /// Returns a warning if a proxy placeholder is used although `links` is not set.
