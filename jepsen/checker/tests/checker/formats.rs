@@ -355,8 +355,8 @@ fn gzip_and_utf_16_are_read_from_files_and_from_memory() {
     }
     let error = Operations::from_bytes("-", &gzip[..40], Format::Auto).unwrap_err();
     assert!(error.to_string().starts_with("-: the gzip file is corrupt"), "{error}");
-    let mut follower = Follower::new("h", Format::Auto);
-    assert_eq!(follower.push(&utf16).unwrap().len(), 8);
+    let unmarked = Operations::from_bytes("-", &utf16[2..], Format::Auto).unwrap_err();
+    assert!(unmarked.reason.contains("UTF-16 without a byte order mark"), "{unmarked}");
     let error = Follower::new("h", Format::Auto).push(&gzip).unwrap_err();
     assert!(error.to_string().starts_with("h: cannot check a gzip file"));
 }

@@ -38,7 +38,7 @@ pub(crate) enum ChunkPosition {
 }
 
 /// Parses one chunk into a batch.
-pub(crate) type ChunkParser = fn(&str, ChunkPosition, &mut Batch) -> Result<(), ParseError>;
+pub(crate) type ChunkParser = fn(&[u8], ChunkPosition, &mut Batch) -> Result<(), ParseError>;
 
 /// The events parsed from one chunk.
 #[derive(Debug, Default)]

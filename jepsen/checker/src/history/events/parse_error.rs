@@ -6,3 +6,15 @@ pub(crate) struct ParseError {
     pub(crate) line: usize,
     pub(crate) reason: String,
 }
+
+/// The error for input in an unsupported encoding, such as Windows-1252.
+pub(crate) const NOT_UTF8: &str =
+    "the input is not valid UTF-8: convert it to UTF-8 (in Excel, save it as \"CSV UTF-8\")";
+
+/// Returns `bytes` as text, or an error with the first line that is not UTF-8.
+pub(crate) fn require_utf8(bytes: &[u8]) -> Result<&str, ParseError> {
+    str::from_utf8(bytes).map_err(|error| {
+        let line = 1 + memchr::memchr_iter(b'\n', &bytes[..error.valid_up_to()]).count();
+        ParseError { line, reason: NOT_UTF8.to_owned() }
+    })
+}

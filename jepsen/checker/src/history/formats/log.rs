@@ -26,8 +26,8 @@ use memchr::memmem;
 use smol_str::SmolStr;
 
 use super::edn::{EdnError, EdnReader};
-use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
-use crate::history::events::parse_error::ParseError;
+use crate::history::events::batch::{Batch, TimeField};
+use crate::history::events::parse_error::{NOT_UTF8, ParseError};
 use crate::history::events::parsed_event::ParsedEvent;
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::numeric_value;
@@ -55,17 +55,6 @@ fn is_logged_by_jepsen(line: &str) -> bool {
     message.is_some_and(|(_, message)| LogColumns::parse(message).is_none())
 }
 
-/// Replaces the non-ASCII bytes of each line of a log that is not UTF-8, unless the verdict could
-/// depend on them.
-pub(crate) fn mask_foreign_encoding(log: &mut [u8]) {
-    for line in log.split_mut(|byte| *byte == b'\n') {
-        let Cow::Owned(text) = String::from_utf8_lossy(line) else { continue };
-        if split_log_line(&text).is_none_or(|columns| columns.is_informational()) {
-            line.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
-        }
-    }
-}
-
 /// Whether `text` is a `history.txt`, whose first line is an event without a logger name.
 pub(crate) fn looks_like_history_txt(text: &str) -> bool {
     let first = text.lines().find(|line| !line.trim().is_empty()).and_then(LogColumns::parse);
@@ -74,11 +63,7 @@ pub(crate) fn looks_like_history_txt(text: &str) -> bool {
 }
 
 /// Parses one chunk of a `history.txt`.
-pub(crate) fn read_txt_chunk(
-    text: &str,
-    _chunk: ChunkPosition,
-    batch: &mut Batch,
-) -> Result<(), ParseError> {
+pub(crate) fn read_txt_chunk(text: &str, batch: &mut Batch) -> Result<(), ParseError> {
     for (position, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let error_at_line = |reason| ParseError { line: position + 1, reason };
         let Some(columns) = LogColumns::parse(line) else {
@@ -110,29 +95,29 @@ fn may_be_malformed_event(line: &str) -> bool {
 }
 
 /// Parses one chunk of a log.
-pub(crate) fn read_log_chunk(
-    text: &str,
-    _chunk: ChunkPosition,
-    batch: &mut Batch,
-) -> Result<(), ParseError> {
+pub(crate) fn read_log_chunk(chunk: &[u8], batch: &mut Batch) -> Result<(), ParseError> {
     let logger = memmem::Finder::new(LOGGER);
-    for (position, line) in text.lines().enumerate() {
+    for (position, bytes) in chunk.split(|byte| *byte == b'\n').enumerate() {
+        let error_at_line = |reason| ParseError { line: position + 1, reason };
+        batch.newlines = position;
+        let line = String::from_utf8_lossy(bytes.trim_suffix(b"\r"));
         let after = logger.find(line.as_bytes()).map(|offset| &line[offset + LOGGER.len()..]);
         let Some(columns) = after.and_then(LogColumns::parse) else {
-            if looks_like_event(line) {
+            if looks_like_event(&line) {
                 let reason =
                     "mixed formats: the preceding lines are a Jepsen log, but this event is not";
-                return Err(ParseError { line: position + 1, reason: reason.to_owned() });
+                return Err(error_at_line(reason.to_owned()));
             }
             batch.skipped.other_lines += u64::from(!line.trim().is_empty());
             continue;
         };
-        let pushed = columns
-            .to_event(&batch.time_field)
-            .and_then(|parsed| batch.push_parsed(position + 1, parsed));
-        pushed.map_err(|reason| ParseError { line: position + 1, reason })?;
+
+        if matches!(line, Cow::Owned(_)) && !columns.is_informational() {
+            return Err(error_at_line(NOT_UTF8.to_owned()));
+        }
+        let parsed = columns.to_event(&batch.time_field).map_err(error_at_line)?;
+        batch.push_parsed(position + 1, parsed).map_err(error_at_line)?;
     }
-    batch.newlines = memchr::memchr_iter(b'\n', text.as_bytes()).count();
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use super::jepsen::{self, EdnEventReader};
 use super::jsonl::{self, JsonEventReader};
 use super::{log, table};
 use crate::history::events::batch::ChunkParser;
+use crate::history::events::parse_error::require_utf8;
 use crate::history::events::parsed_event::Fields;
 use crate::history::events::records::RecordLayout;
 
@@ -52,13 +53,15 @@ impl Syntax {
 
     pub(crate) fn parser(self) -> ChunkParser {
         match self {
-            Syntax::Edn => |text, chunk, batch| EdnEventReader::new(text).read_chunk(chunk, batch),
-            Syntax::Jsonl => {
-                |text, chunk, batch| JsonEventReader::at_line(text, 1).read_chunk(chunk, batch)
-            }
-            Syntax::Log => log::read_log_chunk,
-            Syntax::Txt => log::read_txt_chunk,
-            Syntax::Table => table::read,
+            Syntax::Edn => |bytes, chunk, batch| {
+                EdnEventReader::new(require_utf8(bytes)?).read_chunk(chunk, batch)
+            },
+            Syntax::Jsonl => |bytes, chunk, batch| {
+                JsonEventReader::at_line(require_utf8(bytes)?, 1).read_chunk(chunk, batch)
+            },
+            Syntax::Log => |bytes, _, batch| log::read_log_chunk(bytes, batch),
+            Syntax::Txt => |bytes, _, batch| log::read_txt_chunk(require_utf8(bytes)?, batch),
+            Syntax::Table => |bytes, _, batch| table::read(require_utf8(bytes)?, batch),
         }
     }
 

@@ -3,7 +3,7 @@
 //! Unlike `cat`, this decodes each file, copes with a writer that was killed in mid-line, and can
 //! trace each line back to its file.
 
-use super::decode::{self, BYTE_ORDER_MARK};
+use super::decode;
 use super::loaded::InputError;
 use crate::history::formats::table;
 
@@ -21,9 +21,11 @@ pub(crate) struct Concatenation {
 impl Concatenation {
     /// Appends a file.
     pub(crate) fn push(&mut self, name: &str, bytes: &[u8]) -> Result<(), InputError> {
-        let decoded = decode::to_utf8(bytes, decode::DECOMPRESSED_BYTES_MAX)
-            .map_err(|reason| InputError { name: name.to_owned(), line: 0, reason })?;
-        let mut text = decoded.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&decoded).to_vec();
+        let mut text = decode::to_utf8(bytes).map_err(|reason| InputError {
+            name: name.to_owned(),
+            line: 0,
+            reason,
+        })?;
         if let Some(end) = truncated_record_start(&text) {
             text.truncate(end);
             self.truncated.push(name.to_owned());

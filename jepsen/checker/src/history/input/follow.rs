@@ -1,7 +1,8 @@
 //! Reads a history while it is being written.
 //!
-//! [`Follower`] is an incremental parser that does no I/O, and [`Tail`] feeds it from a growing
-//! file. Pass the resulting events to a [`Pairing`](crate::history::pairing::Pairing).
+//! [`Follower`] is an incremental parser of UTF-8 that does no I/O, and [`Tail`] feeds it the
+//! decoded text of a growing file. Pass the resulting events to
+//! a [`Pairing`](crate::history::pairing::Pairing).
 //!
 //! ```
 //! use sixbells_checker::history::{Format, follow::Follower};
@@ -27,20 +28,18 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::str;
 
 use smol_str::SmolStr;
 
-use super::decode::{BYTE_ORDER_MARK, Decoder, NOT_UTF8};
+use super::decode::{self, Decoded, GZIP_MAGIC};
 use super::loaded::InputError;
 use super::merge::ChunkMerger;
 use super::{source, unsupported};
 use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
-use crate::history::events::parse_error::ParseError;
+use crate::history::events::parse_error::{ParseError, require_utf8};
 use crate::history::events::process_names::ProcessNames;
 use crate::history::formats::jepsen::EdnEventReader;
 use crate::history::formats::jsonl::JsonEventReader;
-use crate::history::formats::log;
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
@@ -50,6 +49,9 @@ pub const UNFINISHED_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of bytes to read per poll, so that a large backlog arrives in batches.
 const POLL_BYTES_MAX: usize = 1 << 20;
 
+/// The decoder looks for a byte order mark only once, so it must wait for this many bytes.
+const BYTE_ORDER_MARK_LEN: u64 = 3;
+
 /// An incremental history parser.
 #[derive(Debug)]
 pub struct Follower {
@@ -57,8 +59,7 @@ pub struct Follower {
     format: Format,
     /// Detected from the first lines.
     syntax: Option<Syntax>,
-    decoder: Decoder,
-    /// Decoded input that does not form a complete event yet.
+    /// Input that does not form a complete event yet.
     buffer: Vec<u8>,
     /// State carried over from earlier input.
     merger: ChunkMerger,
@@ -79,7 +80,6 @@ impl Follower {
             name: name.to_owned(),
             format,
             syntax: None,
-            decoder: Decoder::default(),
             buffer: Vec::new(),
             merger: ChunkMerger::default(),
             events: 0,
@@ -125,11 +125,17 @@ impl Follower {
         self.events
     }
 
-    /// Parses more input and returns any newly complete events. Errors are not recoverable.
+    /// Parses more UTF-8, without a byte order mark, and returns any newly complete events. Errors
+    /// are not recoverable.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Event>, InputError> {
         let before = self.buffer.len();
-        let decoded = self.decoder.push(bytes, &mut self.buffer);
-        decoded.map_err(|reason| InputError::new(&self.name, ParseError { line: 0, reason }))?;
+        self.buffer.extend_from_slice(bytes);
+        if self.newlines == 0 && self.buffer.starts_with(GZIP_MAGIC) {
+            let reason = "cannot check a gzip file while it is being written; omit --follow and \
+                          check the complete file";
+            return Err(self.error(ParseError { line: 0, reason: reason.to_owned() }));
+        }
+
         // Retry an incomplete event only when another complete line has arrived.
         let end = memchr::memrchr(b'\n', &self.buffer[before..]);
         let Some(end) = end else { return self.check_buffer_limit() };
@@ -139,7 +145,6 @@ impl Follower {
 
     /// Ends the input. Returns the events of an unterminated last line, and the final skip counts.
     pub fn finish(mut self) -> Result<(Vec<Event>, Skipped), InputError> {
-        self.decoder.finish(&mut self.buffer);
         let events = self
             .parse_buffered(self.buffer.len(), true)
             .map_err(|error| self.with_format_hint(error))?;
@@ -163,61 +168,28 @@ impl Follower {
 
     /// Parses the first `end` buffered bytes, and removes the complete events from the buffer.
     fn parse_buffered(&mut self, end: usize, at_eof: bool) -> Result<Vec<Event>, InputError> {
-        let has_bom = self.newlines == 0 && self.buffer.starts_with(BYTE_ORDER_MARK);
-        let start = if has_bom { BYTE_ORDER_MARK.len() } else { 0 };
-        let lines = &mut self.buffer[start..end];
-        let detect = || Syntax::detect(&String::from_utf8_lossy(lines), self.format);
-        if str::from_utf8(lines).is_err() && self.syntax.unwrap_or_else(detect) == Syntax::Log {
-            log::mask_foreign_encoding(lines);
-        }
-
-        let lines = &self.buffer[start..end];
-        let text = str::from_utf8(lines).map_err(|error| {
-            let valid = &lines[..error.valid_up_to()];
-            let line = 1 + memchr::memchr_iter(b'\n', valid).count();
-            self.error(ParseError { line, reason: NOT_UTF8.to_owned() })
-        })?;
-
+        let lines = &self.buffer[..end];
         let chunk = match self.syntax {
             Some(_) => ChunkPosition::Later { closing: None },
             None => ChunkPosition::First,
         };
-        let Some(syntax) = self.syntax.or_else(|| self.detect_syntax(text, at_eof)) else {
-            return self.check_buffer_limit();
-        };
+        let detect = || self.detect_syntax(&String::from_utf8_lossy(lines), at_eof);
+        let Some(syntax) = self.syntax.or_else(detect) else { return self.check_buffer_limit() };
 
         let mut batch = Batch::new(&self.time_field);
         batch.has_earlier_events = self.events > 0;
         batch.ends_in_error = self.ends_in_error;
         let consumed = match syntax {
+            Syntax::Log | Syntax::Txt => (syntax.parser())(lines, chunk, &mut batch).map(|()| end),
+            Syntax::Edn | Syntax::Jsonl => {
+                let text = require_utf8(lines).map_err(|error| self.error(error))?;
+                self.parse_objects(syntax, text, at_eof, &mut batch)
+            }
             Syntax::Table => {
                 let reason = "cannot check a CSV or TSV file while it is being written; omit \
                               --follow and check the complete file"
                     .to_owned();
                 Err(ParseError { line: 1, reason })
-            }
-            _ if chunk == ChunkPosition::First && syntax.closing_bracket(text).is_some() => {
-                let reason =
-                    "cannot check an array of events while it is being written: write one event \
-                     per line"
-                        .to_owned();
-                let line = self.first_line();
-                Err(ParseError { line, reason })
-            }
-            _ if !self.has_invocations && syntax.record_layout(text).is_some() => {
-                let reason = "--follow requires separate invocation and completion events, each \
-                              with a process: omit --follow and check the complete file";
-                Err(ParseError { line: self.first_line(), reason: reason.to_owned() })
-            }
-            // EDN and JSON errors mention other lines, so these parsers use absolute line numbers.
-            Syntax::Edn => {
-                EdnEventReader::at_line(text, self.first_line()).read_available(at_eof, &mut batch)
-            }
-            Syntax::Jsonl => {
-                JsonEventReader::at_line(text, self.first_line()).read_available(at_eof, &mut batch)
-            }
-            Syntax::Log | Syntax::Txt => {
-                (syntax.parser())(text, chunk, &mut batch).map(|()| text.len())
             }
         };
 
@@ -237,14 +209,37 @@ impl Follower {
         self.events += batch.events.len();
         self.has_invocations |=
             batch.events.iter().any(|event| event.event_type == EventType::Invoke);
-        self.newlines += memchr::memchr_iter(b'\n', &text.as_bytes()[..consumed]).count();
+        self.newlines += memchr::memchr_iter(b'\n', &lines[..consumed]).count();
         let nemesis = batch.events.iter().filter(|event| event.process == Process::Nemesis);
         batch.skipped.nemesis_events = nemesis.count() as u64;
         self.skipped.add(batch.skipped);
 
-        self.buffer.drain(..start + consumed);
+        self.buffer.drain(..consumed);
         self.check_buffer_limit()?;
         Ok(batch.events)
+    }
+
+    /// Parses the complete EDN or JSON events in `text`, and returns their length. The errors of
+    /// these parsers mention other lines, so they use absolute line numbers.
+    fn parse_objects(
+        &self,
+        syntax: Syntax,
+        text: &str,
+        at_eof: bool,
+        batch: &mut Batch,
+    ) -> Result<usize, ParseError> {
+        let line = 1 + self.newlines;
+        let reason = if self.syntax.is_none() && syntax.closing_bracket(text).is_some() {
+            "cannot check an array of events while it is being written: write one event per line"
+        } else if !self.has_invocations && syntax.record_layout(text).is_some() {
+            "--follow requires separate invocation and completion events, each with a process: \
+             omit --follow and check the complete file"
+        } else if syntax == Syntax::Edn {
+            return EdnEventReader::at_line(text, line).read_available(at_eof, batch);
+        } else {
+            return JsonEventReader::at_line(text, line).read_available(at_eof, batch);
+        };
+        Err(ParseError { line, reason: reason.to_owned() })
     }
 
     /// Detects the syntax, or returns `None` if more input is needed. EDN is the fallback, so input
@@ -260,11 +255,6 @@ impl Follower {
                 .is_some_and(|rest| !rest.trim_start().is_empty())
             || text.len() > source::DETECT_BYTES;
         (certain || at_eof).then_some(syntax)
-    }
-
-    /// Returns the line on which the buffered input starts.
-    fn first_line(&self) -> usize {
-        1 + self.newlines
     }
 
     fn error(&self, ParseError { line, reason }: ParseError) -> InputError {
@@ -293,15 +283,37 @@ pub struct Tail {
     path: PathBuf,
     format: Format,
     follower: Follower,
+    /// The text that has not been read yet, or `None` until the file has enough bytes.
+    text: Option<Decoded<GrowingFile>>,
+}
+
+/// A file without an end. A read fails with `WouldBlock` if there is nothing new, and with
+/// `UnexpectedEof` if the file was truncated.
+#[derive(Debug)]
+struct GrowingFile {
+    path: PathBuf,
     /// The number of bytes read so far.
     offset: u64,
+}
+
+impl Read for GrowingFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut file = File::open(&self.path)?;
+        if file.metadata()?.len() < self.offset {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        file.seek(SeekFrom::Start(self.offset))?;
+        let read = file.read(buffer)?;
+        self.offset += read as u64;
+        if read == 0 { Err(ErrorKind::WouldBlock.into()) } else { Ok(read) }
+    }
 }
 
 impl Tail {
     /// Follows `path` from the start of the file.
     pub fn new(path: &Path, format: Format) -> Self {
         let follower = Follower::new(&path.display().to_string(), format);
-        Self { path: path.to_owned(), format, follower, offset: 0 }
+        Self { path: path.to_owned(), format, follower, text: None }
     }
 
     /// Sets the field that holds the time of each event.
@@ -333,33 +345,32 @@ impl Tail {
     pub fn poll(&mut self) -> Result<TailUpdate, InputError> {
         let mut update = TailUpdate::default();
         let mut bytes = Vec::new();
-        let read = self.read(&mut bytes, &mut update);
-        if let Err(error) = read {
-            let reason = error.to_string();
-            return Err(InputError { name: self.follower.name.clone(), line: 0, reason });
+        while let Err(error) = self.read(&mut bytes) {
+            match error.kind() {
+                ErrorKind::WouldBlock | ErrorKind::NotFound => break,
+                ErrorKind::UnexpectedEof => {
+                    let time_field = self.follower.time_field.clone();
+                    *self = Self::new(&self.path, self.format).with_times_in(time_field);
+                    bytes.clear();
+                    update.restarted = true;
+                }
+                _ => {
+                    let reason = error.to_string();
+                    return Err(InputError { name: self.follower.name.clone(), line: 0, reason });
+                }
+            }
         }
+        update.more = bytes.len() == POLL_BYTES_MAX;
         update.events = self.follower.push(&bytes)?;
         Ok(update)
     }
 
-    fn read(&mut self, bytes: &mut Vec<u8>, update: &mut TailUpdate) -> io::Result<()> {
-        let mut file = match File::open(&self.path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            opened => opened?,
-        };
-        let length = file.metadata()?.len();
-        if length < self.offset {
-            let time_field = self.follower.time_field.clone();
-            self.follower =
-                Follower::new(&self.follower.name, self.format).with_times_in(time_field);
-            self.offset = 0;
-            update.restarted = true;
+    fn read(&mut self, bytes: &mut Vec<u8>) -> io::Result<usize> {
+        if self.text.is_none() && self.path.metadata()?.len() >= BYTE_ORDER_MARK_LEN {
+            self.text = Some(decode::reader(GrowingFile { path: self.path.clone(), offset: 0 }));
         }
-        file.seek(SeekFrom::Start(self.offset))?;
-        let read = file.take(POLL_BYTES_MAX as u64).read_to_end(bytes)?;
-        self.offset += read as u64;
-        update.more = self.offset < length;
-        Ok(())
+        let Some(text) = &mut self.text else { return Ok(0) };
+        text.take(POLL_BYTES_MAX as u64).read_to_end(bytes)
     }
 
     /// Stops following. Returns the events of an unterminated last line, and the final skip counts.
@@ -415,6 +426,22 @@ mod tests {
         follower.push(b"{:f \"").unwrap();
         let pushed = (0..5).try_for_each(|_| follower.push(&block).map(drop));
         assert!(pushed.unwrap_err().reason.contains("is larger than"));
+    }
+
+    #[test]
+    fn tail_decodes_a_file_that_grows_byte_by_byte() {
+        let text = format!("\u{feff}{}", READ.replace("nil", "\"😀\""));
+        let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [utf16, text.into_bytes()] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let mut tail = Tail::new(file.path(), Format::Auto);
+            let mut values = Vec::new();
+            for end in 0..=bytes.len() {
+                fs::write(&file, &bytes[..end]).unwrap();
+                values.extend(tail.poll().unwrap().events.into_iter().map(|event| event.value));
+            }
+            assert_eq!(values, ["😀".into()]);
+        }
     }
 
     #[test]

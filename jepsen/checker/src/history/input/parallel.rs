@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind, Read};
 use std::num::NonZero;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::{str, thread};
+use std::thread;
 
 use super::merge::ChunkMerger;
 use super::splitter::ChunkSplitter;
@@ -170,8 +170,7 @@ impl<R: Read + Send> ParallelParse<'_, R> {
             let pooled = lock(&self.batch_pool).pop();
             let mut batch = pooled.unwrap_or_else(|| Batch::new(self.time_field));
             batch.bytes = bytes.len();
-            let parsed = str::from_utf8(&bytes)
-                .is_ok_and(|text| (self.parser)(text, chunk, &mut batch).is_ok());
+            let parsed = (self.parser)(&bytes, chunk, &mut batch).is_ok();
             // The receiver is dropped once another piece has failed.
             if sender.send((index, parsed.then_some(batch))).is_err() {
                 break;

@@ -1,8 +1,8 @@
 //! Opens a history, detects its format, and chooses between parallel and sequential parsing.
 //!
 //! The format is detected from the contents, not the file name: JSON objects start with `{"`, logs
-//! contain `jepsen.util` lines, CSV has a header, and the default is EDN. Gzip and UTF-16 are
-//! decoded in memory first.
+//! contain `jepsen.util` lines, CSV has a header, and the default is EDN. A gzip file is
+//! decompressed in memory first.
 //!
 //! Large inputs are parsed in parallel. If that fails, they are parsed again sequentially, which
 //! produces the error messages. Both paths give identical results. Because of this fallback, only
@@ -10,12 +10,11 @@
 
 use std::borrow::Cow;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 use std::mem::take;
 use std::path::Path;
 use std::str;
 
-use super::decode::BYTE_ORDER_MARK;
 use super::loaded::{History, InputError, Operations};
 use super::merge::ChunkMerger;
 use super::parallel::{self, ParallelConfig};
@@ -26,7 +25,7 @@ use crate::history::events::line_map::LineMap;
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::records::{RecordConverter, RecordLayout, Results};
 use crate::history::formats::syntax::{Format, Syntax};
-use crate::history::formats::{log, table};
+use crate::history::formats::table;
 use crate::history::pairing::{Clock, OperationCollector};
 use crate::history::{Process, Skipped};
 
@@ -39,6 +38,35 @@ pub(super) const DETECT_BYTES: usize = 1 << 20;
 pub(super) enum InputLocation<'a> {
     Memory(&'a [u8]),
     File(&'a Path),
+}
+
+impl<'a> InputLocation<'a> {
+    fn open(self) -> io::Result<Box<dyn Read + Send + 'a>> {
+        Ok(match self {
+            InputLocation::Memory(bytes) => Box::new(bytes),
+            InputLocation::File(path) => Box::new(File::open(path)?),
+        })
+    }
+
+    /// Returns the size in bytes, or 0 for a pipe.
+    fn size(self) -> io::Result<usize> {
+        match self {
+            InputLocation::Memory(bytes) => Ok(bytes.len()),
+            InputLocation::File(path) => {
+                let metadata = fs::metadata(path)?;
+                let size = if metadata.is_file() { metadata.len() } else { 0 };
+                Ok(usize::try_from(size).unwrap_or(usize::MAX))
+            }
+        }
+    }
+}
+
+/// Where a parser gets its text.
+#[derive(Clone, Copy)]
+enum Contents<'a> {
+    Decoded(&'a [u8]),
+    /// An uncompressed input that is decoded whenever it is read.
+    Encoded(InputLocation<'a>),
 }
 
 /// Reads all events of a history.
@@ -93,40 +121,31 @@ fn with_source<T>(
     read: impl Fn(&DetectedInput<'_>) -> Result<T, InputError>,
 ) -> Result<T, InputError> {
     let unreadable = |reason| InputError::new(name, ParseError { line: 0, reason });
-    let in_memory = |bytes: &[u8]| {
-        let text = decode::to_utf8(bytes, decode::DECOMPRESSED_BYTES_MAX).map_err(unreadable)?;
-        if let Some(hint) = unsupported::archive_hint(&text) {
-            return Err(unreadable(hint.to_owned()));
-        }
-        let text = line_prefixes::strip_prefixes(&text);
-        let source =
-            DetectedInput::new(name, InputLocation::Memory(&text), &text, text.len(), format);
-        read(&DetectedInput { time_field, ..source })
-            .map_err(|error| unsupported::with_format_hint(error, &text))
-    };
-
-    let path = match origin {
-        InputLocation::Memory(text) => return in_memory(text),
-        InputLocation::File(path) => path,
-    };
     let failed = |error: io::Error| unreadable(error.to_string());
-    let metadata = fs::metadata(path).map_err(failed)?;
-    let bytes = usize::try_from(metadata.len()).unwrap_or(usize::MAX);
+    let read_from = |contents: Contents<'_>, start: &[u8], size| {
+        let source = DetectedInput::new(name, contents, start, size, format);
+        read(&DetectedInput { time_field, ..source })
+            .map_err(|error| unsupported::with_format_hint(error, start))
+    };
 
-    if metadata.is_file() && should_parallelize(bytes, config) {
-        let mut start = Vec::new();
-        let limit = u64::try_from(DETECT_BYTES).unwrap_or(u64::MAX);
-        let file = File::open(path).map_err(failed)?;
-        file.take(limit).read_to_end(&mut start).map_err(failed)?;
-        let is_plain = !decode::needs_decoding(&start) && !line_prefixes::needs_stripping(&start);
+    let size = origin.size().map_err(failed)?;
+    if size > 2 * config.chunk_bytes {
+        let start = origin.open().map_err(failed)?.take(DETECT_BYTES as u64);
+        let start = decode::read_to_end(start, DETECT_BYTES.min(size)).map_err(failed)?;
+        let is_plain =
+            !start.starts_with(decode::GZIP_MAGIC) && !line_prefixes::needs_stripping(&start);
         if is_plain && detection_text(&start, format).is_some() {
-            let source = DetectedInput::new(name, origin, &start, bytes, format);
-            let read = read(&DetectedInput { time_field, ..source });
-            return read.map_err(|error| unsupported::with_format_hint(error, &start));
+            return read_from(Contents::Encoded(origin), &start, size);
         }
     }
 
-    in_memory(&fs::read(path).map_err(failed)?)
+    let text = match origin {
+        InputLocation::Memory(bytes) => decode::to_utf8(bytes),
+        InputLocation::File(path) => decode::to_utf8(&fs::read(path).map_err(failed)?),
+    };
+    let text = text.map_err(unreadable)?;
+    let text = line_prefixes::strip_prefixes(&text);
+    read_from(Contents::Decoded(&text), &text, text.len())
 }
 
 /// Whether an input of this size benefits from parallel parsing.
@@ -138,7 +157,7 @@ fn should_parallelize(bytes: usize, config: ParallelConfig) -> bool {
 #[derive(Clone)]
 struct DetectedInput<'a> {
     name: &'a str,
-    origin: InputLocation<'a>,
+    contents: Contents<'a>,
     /// The input size. This is an estimate, because a file may still be growing.
     bytes: usize,
     syntax: Syntax,
@@ -148,19 +167,17 @@ struct DetectedInput<'a> {
     /// The closing bracket to expect, if the events are wrapped in a vector or list.
     closing: Option<u8>,
     splitter: ChunkSplitter,
-    has_bom: bool,
     time_field: &'a TimeField,
 }
 
 impl<'a> DetectedInput<'a> {
     fn new(
         name: &'a str,
-        origin: InputLocation<'a>,
+        contents: Contents<'a>,
         start: &[u8],
         bytes: usize,
         format: Format,
     ) -> Self {
-        let has_bom = start.starts_with(BYTE_ORDER_MARK);
         let start =
             detection_text(start, format).unwrap_or_else(|| utf8_prefix(start, DETECT_BYTES));
         let syntax = Syntax::detect(start, format);
@@ -172,18 +189,7 @@ impl<'a> DetectedInput<'a> {
         let time_field = &TimeField::Unsaid;
         let layout = syntax.record_layout(start);
         let results = Results::Interpreted;
-        Self {
-            name,
-            origin,
-            bytes,
-            syntax,
-            layout,
-            results,
-            closing,
-            splitter,
-            has_bom,
-            time_field,
-        }
+        Self { name, contents, bytes, syntax, layout, results, closing, splitter, time_field }
     }
 
     fn read_history(&self, config: ParallelConfig) -> Result<History, InputError> {
@@ -284,59 +290,37 @@ impl<'a> DetectedInput<'a> {
             let estimated_chunks = self.bytes.div_ceil(batch.bytes.max(1));
             sink(batch, estimated_chunks)
         };
+        let text: Box<dyn Read + Send> = match self.contents {
+            Contents::Decoded(text) => Box::new(text),
+            Contents::Encoded(origin) => Box::new(decode::reader(origin.open().ok()?)),
+        };
         let splitter = self.splitter.clone();
-        let skip = if self.has_bom { BYTE_ORDER_MARK.len() } else { 0 };
-
-        match self.origin {
-            InputLocation::Memory(text) => parallel::read(
-                &text[skip..],
-                self.closing,
-                splitter,
-                self.syntax.parser(),
-                config,
-                self.time_field,
-                &mut sink,
-            ),
-            InputLocation::File(path) => {
-                let opened = File::open(path).and_then(|mut file| {
-                    file.seek(SeekFrom::Start(skip as u64))?;
-                    Ok(file)
-                });
-                let file = opened.ok()?;
-                let parser = self.syntax.parser();
-                let field = self.time_field;
-                parallel::read(file, self.closing, splitter, parser, config, field, &mut sink)
-            }
-        }
+        let parser = self.syntax.parser();
+        parallel::read(text, self.closing, splitter, parser, config, self.time_field, &mut sink)
     }
 
     /// Parses the input as a single chunk, and reports the first error.
     fn parse_sequential(&self) -> Result<(Batch, ChunkMerger), InputError> {
-        let mut contents = match self.origin {
-            InputLocation::Memory(text) => Cow::Borrowed(text),
-            InputLocation::File(path) => {
-                Cow::Owned(fs::read(path).map_err(|error| self.error(0, &error.to_string()))?)
+        let text = match self.contents {
+            Contents::Decoded(text) => Cow::Borrowed(text),
+            Contents::Encoded(origin) => {
+                let text = origin.open().and_then(|input| decode::read_to_end(input, self.bytes));
+                Cow::Owned(text.map_err(|error| self.error(0, &error.to_string()))?)
             }
         };
-        if self.syntax == Syntax::Log && str::from_utf8(&contents).is_err() {
-            log::mask_foreign_encoding(contents.to_mut());
-        }
-        let bytes = contents.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&contents);
-        let text = str::from_utf8(bytes).map_err(|error| {
-            let valid = &bytes[..error.valid_up_to()];
-            let line = 1 + memchr::memchr_iter(b'\n', valid).count();
-            self.error(line, decode::NOT_UTF8)
-        })?;
 
         let mut batch = Batch::new(self.time_field);
         let mut merger = ChunkMerger::default();
         batch.records =
             self.layout.map(|layout| Box::new(RecordConverter::new(layout, self.results)));
-        let parsed = (self.syntax.parser())(text, ChunkPosition::Whole, &mut batch)
-            .and_then(|()| batch.finish_records());
+        let parsed = (self.syntax.parser())(&text, ChunkPosition::Whole, &mut batch);
 
         // EDN is the fallback, so a table with an unrecognized header ends up in its parser.
-        if parsed.is_err() && self.syntax == Syntax::Edn && batch.forms <= 1 {
+        if parsed.is_err()
+            && self.syntax == Syntax::Edn
+            && batch.forms <= 1
+            && let Ok(text) = str::from_utf8(&text)
+        {
             if table::is_aligned(text) {
                 return Err(self.error(1, table::ALIGNED));
             }
@@ -344,6 +328,9 @@ impl<'a> DetectedInput<'a> {
                 return Err(self.error(1, table::NO_HEADER));
             }
         }
+
+        drop(text);
+        let parsed = parsed.and_then(|()| batch.finish_records());
 
         // A merge error concerns an event before the syntax error, so it takes precedence.
         merger
@@ -374,9 +361,8 @@ fn detection_text(bytes: &[u8], format: Format) -> Option<&str> {
     }
 }
 
-/// Returns the longest valid UTF-8 prefix of at most `limit` bytes, without a byte order mark.
+/// Returns the longest valid UTF-8 prefix of at most `limit` bytes.
 fn utf8_prefix(bytes: &[u8], limit: usize) -> &str {
-    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
     let start = &bytes[..bytes.len().min(limit)];
     match str::from_utf8(start) {
         Ok(text) => text,

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
+use super::decode;
 use super::follow::Follower;
 use super::loaded::{InputError, Operations};
 use crate::OpError;
@@ -128,10 +129,11 @@ fn try_stream<T>(
     init: &impl Fn() -> T,
     visit: &mut impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
 ) -> Option<(StreamedHistory<T>, InputHints)> {
-    let (name, mut source): (String, Box<dyn Read + Send + '_>) = match input {
+    let (name, source): (String, Box<dyn Read + Send + '_>) = match input {
         StreamSource::File(path) => (path.display().to_string(), Box::new(File::open(path).ok()?)),
         StreamSource::Bytes(name, bytes) => (name.to_owned(), Box::new(bytes)),
     };
+    let mut source = decode::reader(source);
     let mut follower = Follower::new(&name, format).with_times_in(time_field.clone());
 
     let mut accumulator = init();

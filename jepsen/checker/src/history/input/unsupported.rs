@@ -6,7 +6,6 @@
 
 use serde_json::{Deserializer, Value as Json};
 
-use super::decode::BYTE_ORDER_MARK;
 use super::loaded::InputError;
 use crate::history::events::records;
 
@@ -31,14 +30,14 @@ const ISOVISTA: &str = "the IsoVista format (sessions without timestamps) is not
 
 /// Replaces the reason of `error` with a hint, if `start` has a known but unsupported format.
 pub(super) fn with_format_hint(error: InputError, start: &[u8]) -> InputError {
-    match format_hint(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start).trim_ascii_start()) {
+    match format_hint(start) {
         Some(hint) => InputError { line: 1, reason: hint.to_owned(), ..error },
         None => error,
     }
 }
 
-/// Returns a hint if the input is an archive, or uses an unsupported compression format.
-pub(super) fn archive_hint(start: &[u8]) -> Option<&'static str> {
+/// Returns a hint if the input is an archive, or uses an unsupported compression or encoding.
+pub(super) fn binary_hint(start: &[u8]) -> Option<&'static str> {
     const TAR: &str = "the input is a tar archive: extract the history with `tar -xf`";
     const ZIP: &str = "the input is a zip archive: extract the history with `unzip`, or save it \
                        as CSV if it is a spreadsheet";
@@ -51,15 +50,19 @@ pub(super) fn archive_hint(start: &[u8]) -> Option<&'static str> {
         (257, b"ustar\0", TAR),
         (257, b"ustar  \0", TAR),
     ];
+    if let [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] = start {
+        return Some("the input looks like UTF-16 without a byte order mark: convert it to UTF-8");
+    }
     FORMATS
         .into_iter()
         .find_map(|(offset, magic, hint)| start.get(offset..)?.starts_with(magic).then_some(hint))
 }
 
 fn format_hint(start: &[u8]) -> Option<&'static str> {
-    if let Some(hint) = archive_hint(start) {
+    if let Some(hint) = binary_hint(start) {
         return Some(hint);
     }
+    let start = start.trim_ascii_start();
     if start.starts_with(b"JEPSEN") {
         return Some(JEPSEN_STORE);
     }

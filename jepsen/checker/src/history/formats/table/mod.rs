@@ -18,7 +18,7 @@ use csv::{ReaderBuilder, StringRecord};
 
 use self::header::Header;
 use crate::history::EventType;
-use crate::history::events::batch::{Batch, ChunkPosition};
+use crate::history::events::batch::Batch;
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::records::{self, RecordLayout};
 
@@ -76,7 +76,7 @@ pub(crate) fn record_layout(start: &str) -> Option<RecordLayout> {
 }
 
 /// Parses a whole table.
-pub(crate) fn read(text: &str, _chunk: ChunkPosition, batch: &mut Batch) -> Result<(), ParseError> {
+pub(crate) fn read(text: &str, batch: &mut Batch) -> Result<(), ParseError> {
     let header =
         Header::find(text).ok_or_else(|| ParseError { line: 1, reason: NO_HEADER.to_owned() })?;
     header.check_unique_names()?;
