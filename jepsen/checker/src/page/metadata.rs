@@ -30,9 +30,11 @@ impl FileMetadata {
                 metadata.names.entry(process).or_insert_with(|| name.to_owned());
             }
             let Some(&call) = calls.get(&process) else { continue };
+            let invoked = if position == call { &[] } else { history.fields(call) };
+            let invoked: Map<_, _> = invoked.iter().map(|(name, value)| (name, value)).collect();
             for field in history.fields(position) {
                 // Skip a field that the completion merely repeats.
-                if position != call && history.fields(call).contains(field) {
+                if invoked.get(&field.0) == Some(&&field.1) {
                     continue;
                 }
                 let name = field.0.replace(['\t', '\n'], " ");

@@ -693,3 +693,32 @@ fn files_of_single_clients_need_merge_or_each() {
         check(&whole, &whole, model).assert_verdict(0, "2 histories");
     }
 }
+
+/// This does not measure time: quadratic work would make it hang.
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn many_distinct_unknown_fields_are_skipped() {
+    let fields = |field: fn(usize) -> String| (0..100_000).map(field).collect::<String>();
+    let json = fields(|n| format!(r#","k{n}":1"#));
+    let edn = fields(|n| format!(" :k{n} 1"));
+    let columns = fields(|n| format!(",k{n}"));
+    for (header, event) in [
+        (String::new(), format!(r#"{{"process":0,"type":"TYPE","f":"write","value":1{json}}}"#)),
+        (String::new(), format!("{{:process 0 :type :TYPE :f :write :value 1{edn}}}")),
+        (
+            format!("process,type,f,value{columns}"),
+            format!("0,TYPE,write,1{}", ",1".repeat(100_000)),
+        ),
+    ] {
+        let history = [header, event.replace("TYPE", "invoke"), event.replace("TYPE", "ok")];
+        let run = findings::check(&history.join("\n"), "register --html page");
+        assert!(run.output.contains("skipped 100000 unknown fields"), "{}", run.output);
+    }
+}
+
+#[test]
+fn duplicate_among_many_unknown_fields_is_rejected() {
+    let fields: String = (0..40).map(|n| format!(r#","k{}":1"#, n % 39)).collect();
+    let event = format!(r#"{{"process":0,"type":"invoke","f":"read"{fields}}}"#);
+    assert_check(&event, "register", 254, "duplicate object key");
+}

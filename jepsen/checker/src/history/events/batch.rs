@@ -70,8 +70,6 @@ pub(crate) struct Batch {
     unindexed: Vec<usize>,
     /// The `--time-field` setting.
     pub(crate) time_field: TimeField,
-    /// The distinct names of unknown fields.
-    pub(crate) unknown_names: Vec<SmolStr>,
     /// Unknown fields, by event position.
     pub(crate) unknown_fields: Vec<(usize, Fields)>,
     /// The positions of events whose timestamp was written as a fraction or a date.
@@ -149,12 +147,7 @@ impl Batch {
             ));
         }
 
-        for (name, _) in &unknown {
-            self.skipped.unknown_keys += 1;
-            if !self.unknown_names.contains(name) {
-                self.unknown_names.push(name.clone());
-            }
-        }
+        self.skipped.unknown_keys += unknown.len() as u64;
         if !unknown.is_empty() {
             self.unknown_fields.push((self.position(), unknown));
         }

@@ -3,6 +3,8 @@
 //! This module also has the heuristics that the parsers share for unknown fields. A field that
 //! looks like a value or timestamp is an error, because ignoring it could hide a violation.
 
+use std::collections::BTreeSet;
+
 use smol_str::SmolStr;
 
 use super::process_names::RawProcess;
@@ -93,9 +95,28 @@ pub(crate) fn infer_function(event_type: EventType, value: &Value) -> Option<Smo
     transaction.then(|| SmolStr::new_static("txn"))
 }
 
+/// Whether two of the `fields` have the same name.
+pub(crate) fn has_duplicate_name<N: Ord>(fields: &[(N, Value)]) -> bool {
+    /// Up to this many fields, comparing all pairs is faster than building a set.
+    const PAIRWISE_MAX: usize = 16;
+
+    let names = fields.iter().map(|(name, _)| name);
+    if fields.len() > PAIRWISE_MAX {
+        return names.collect::<BTreeSet<_>>().len() < fields.len();
+    }
+    names.enumerate().any(|(index, name)| fields[..index].iter().any(|(other, _)| other == name))
+}
+
 /// Looks up a dotted path such as `meta.ts`. A field with that exact name takes precedence.
 pub(crate) fn lookup_path<'a>(fields: &'a [(SmolStr, Value)], path: &str) -> Option<&'a Value> {
-    let field = |wanted: &str| Some(&fields.iter().find(|(name, _)| name == wanted)?.1);
+    lookup_path_with(|wanted| Some(&fields.iter().find(|(name, _)| name == wanted)?.1), path)
+}
+
+/// Like [`lookup_path`], but finds the fields of the event with `field`.
+pub(crate) fn lookup_path_with<'a>(
+    field: impl Fn(&str) -> Option<&'a Value>,
+    path: &str,
+) -> Option<&'a Value> {
     field(path).or_else(|| {
         let mut names = path.split('.');
         let outer = field(names.next()?)?;

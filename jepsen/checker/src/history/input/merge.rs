@@ -20,7 +20,7 @@
 
 use std::mem::take;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use rustc_hash::FxBuildHasher;
 use smol_str::SmolStr;
 
@@ -51,8 +51,9 @@ pub(super) struct ChunkMerger {
     /// The coarsest unit of the fractional timestamps so far, in nanoseconds.
     fractional_unit: Option<u64>,
     time_detector: TimeFieldDetector,
-    /// The distinct names of unknown fields.
+    /// The distinct names of unknown fields, in order of appearance.
     pub(super) unknown_names: Vec<SmolStr>,
+    seen_names: HashSet<SmolStr, FxBuildHasher>,
     pub(super) hints: InputHints,
 }
 
@@ -64,9 +65,10 @@ impl ChunkMerger {
 
     /// Resolves `batch` in place, as the next chunk of the history.
     pub(super) fn merge(&mut self, batch: &mut Batch) -> Result<(), ParseError> {
-        for name in take(&mut batch.unknown_names) {
-            if !self.unknown_names.contains(&name) {
-                self.unknown_names.push(name);
+        for (name, _) in batch.unknown_fields.iter().flat_map(|(_, fields)| fields) {
+            if !self.seen_names.contains(name) {
+                self.seen_names.insert(name.clone());
+                self.unknown_names.push(name.clone());
             }
         }
         let non_client_events = self.resolve_names(batch);

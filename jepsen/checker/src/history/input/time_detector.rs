@@ -14,11 +14,13 @@
 //! A timestamp that agrees with the line order cannot hide a violation, and is ignored. The
 //! detector stores one number per process for each remaining candidate.
 
+use std::collections::BTreeSet;
+
 use smol_str::SmolStr;
 
 use crate::collection::Map;
 use crate::history::events::parse_error::ParseError;
-use crate::history::events::parsed_event::lookup_path;
+use crate::history::events::parsed_event::lookup_path_with;
 use crate::history::events::timestamp::numeric_value;
 use crate::history::events::value::Value;
 
@@ -89,8 +91,8 @@ impl TimeFieldDetector {
             self.candidates.get_or_insert_with(|| numeric_paths(sample).map(field).collect());
         // Pair each field that is new in the first completion with each invocation field.
         if !sample.is_invocation && !std::mem::replace(&mut self.seen_completion, true) {
-            let completion_only = numeric_paths(sample)
-                .filter(|path| candidates.iter().all(|field| field.name != *path));
+            let known: BTreeSet<&SmolStr> = candidates.iter().map(|field| &field.name).collect();
+            let completion_only = numeric_paths(sample).filter(|path| !known.contains(path));
             let pairs = completion_only.flat_map(|path| {
                 candidates.iter().map(move |call| TimeCandidate {
                     completion_name: Some(path.clone()),
@@ -100,7 +102,10 @@ impl TimeFieldDetector {
             let pairs: Vec<TimeCandidate> = pairs.take(CANDIDATES_MAX).collect();
             candidates.extend(pairs);
         }
-        candidates.retain_mut(|field| field.push(sample).is_some());
+
+        let by_name = sample.fields.iter().rev().map(|(name, value)| (name.as_str(), value));
+        let by_name: Map<&str, &Value> = by_name.collect();
+        candidates.retain_mut(|field| field.push(sample, &by_name).is_some());
     }
 
     /// Fails if a candidate still looks like a timestamp at the end of the history.
@@ -157,9 +162,11 @@ impl TimeCandidate {
     /// Updates the statistics. Returns `None` if the event rules out this candidate.
     fn push(
         &mut self,
-        EventSample { process, is_invocation, line, fields }: EventSample<'_>,
+        EventSample { process, is_invocation, line, .. }: EventSample<'_>,
+        fields: &Map<&str, &Value>,
     ) -> Option<()> {
-        let number_in = |path: &str| numeric_value(lookup_path(fields, path)?);
+        let number_in =
+            |path: &str| numeric_value(lookup_path_with(|name| fields.get(name).copied(), path)?);
         let number = match &self.completion_name {
             Some(name) if !is_invocation => {
                 // A completion may echo the invocation time. If it has a different value in that

@@ -46,7 +46,7 @@ impl EdnFields {
         loop {
             edn.skip_whitespace(depth + 1).ok()?;
             if edn.take_if(b'}') {
-                return Some(());
+                return (!parsed_event::has_duplicate_name(&self.unknown)).then_some(());
             }
             match known_key(edn) {
                 Some(key) if self.seen & (1 << key) == 0 => {
@@ -58,7 +58,7 @@ impl EdnFields {
                 None => {
                     let key = edn.form(depth + 1).ok()?;
                     // A known key ends up here if Unicode whitespace follows it.
-                    if self.unknown.iter().any(|(other, _)| *other == key) || is_known(&key) {
+                    if is_known(&key) {
                         return None;
                     }
                     edn.skip_whitespace(depth + 1).ok()?;

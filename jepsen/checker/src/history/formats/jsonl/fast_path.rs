@@ -135,9 +135,6 @@ impl<'de> Visitor<'de> for FieldsVisitor {
             let key = match key {
                 FieldKey::Known(key) => key,
                 FieldKey::Unknown(key) => {
-                    if fields.unknown.iter().any(|(other, _)| *other == key) {
-                        return Err(fallback_error());
-                    }
                     let ValueField(value) = map.next_value()?;
                     fields.unknown.push((key, value));
                     continue;
@@ -180,6 +177,9 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                         map.next_value::<Option<StringField>>()?.map(|name| name.0);
                 }
             }
+        }
+        if parsed_event::has_duplicate_name(&fields.unknown) {
+            return Err(fallback_error());
         }
         Ok(fields)
     }
