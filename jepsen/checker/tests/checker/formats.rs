@@ -854,3 +854,19 @@ fn placeholder_return_times_are_rejected_with_a_remedy() {
         parse(start, end).unwrap();
     }
 }
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn event_beyond_the_size_limit_is_rejected_in_every_format() {
+    let value = format!("[{}1]", format!("\"{}\",", "x".repeat(1 << 16)).repeat(1 << 10));
+    for template in [
+        r#"{"process":0,"type":"invoke","f":"write","value":VALUE}"#,
+        "{\"f\":\"write\",\"call\":1,\"return\":2}\n{\"value\":VALUE}",
+        "{:process 0 :type :invoke :f :write :value VALUE}",
+        "INFO jepsen.util - 0 :invoke :write VALUE",
+        "f;call;return;value\nwrite;1;2;VALUE",
+    ] {
+        let error = History::parse("h", &template.replace("VALUE", &value), Format::Auto).err();
+        assert!(error.unwrap().reason.contains("the limit of 64 MiB"), "{template}");
+    }
+}

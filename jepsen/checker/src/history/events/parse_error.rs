@@ -18,3 +18,11 @@ pub(crate) fn require_utf8(bytes: &[u8]) -> Result<&str, ParseError> {
         ParseError { line, reason: NOT_UTF8.to_owned() }
     })
 }
+
+/// The maximum size of one event or record, which is enough for a read of several million elements.
+/// Parsed values take up to 16 times the memory of their text.
+pub(crate) const EVENT_BYTES_MAX: usize = 64 << 20;
+
+/// The error for an event beyond [`EVENT_BYTES_MAX`].
+pub(crate) const TOO_LARGE: &str = "an event is larger than the limit of 64 MiB: record smaller \
+    values, or look for a bracket or quote that is never closed";

@@ -27,7 +27,7 @@ use smol_str::SmolStr;
 
 use super::edn::{EdnError, EdnReader};
 use crate::history::events::batch::{Batch, TimeField};
-use crate::history::events::parse_error::{NOT_UTF8, ParseError};
+use crate::history::events::parse_error::{EVENT_BYTES_MAX, NOT_UTF8, ParseError, TOO_LARGE};
 use crate::history::events::parsed_event::ParsedEvent;
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::numeric_value;
@@ -128,6 +128,9 @@ fn looks_like_event(line: &str) -> bool {
     {
         return false;
     }
+    if line.len() > EVENT_BYTES_MAX {
+        return true;
+    }
     let names = ["process", "type"];
     let in_json = serde_json::from_str::<serde_json::Value>(line);
     let in_edn = EdnReader::new(line).next_form();
@@ -180,6 +183,9 @@ impl<'a> LogColumns<'a> {
     }
 
     fn to_event(&self, time_field: &TimeField) -> Result<ParsedEvent, String> {
+        if self.rest.len() > EVENT_BYTES_MAX {
+            return Err(TOO_LARGE.to_owned());
+        }
         let raw_process = self.raw_process();
         let nemesis = raw_process == RawProcess::Resolved(Process::Nemesis);
         let mut edn = EdnReader::new(self.rest);

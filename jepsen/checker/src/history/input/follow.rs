@@ -36,7 +36,7 @@ use super::loaded::InputError;
 use super::merge::ChunkMerger;
 use super::{source, unsupported};
 use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
-use crate::history::events::parse_error::{ParseError, require_utf8};
+use crate::history::events::parse_error::{EVENT_BYTES_MAX, ParseError, TOO_LARGE, require_utf8};
 use crate::history::events::process_names::ProcessNames;
 use crate::history::formats::jepsen::EdnEventReader;
 use crate::history::formats::jsonl::JsonEventReader;
@@ -44,7 +44,7 @@ use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
 /// The maximum size of one event, generous enough for a read of a large list.
-pub const UNFINISHED_BYTES_MAX: usize = 64 << 20;
+pub const UNFINISHED_BYTES_MAX: usize = EVENT_BYTES_MAX;
 
 /// The maximum number of bytes to read per poll, so that a large backlog arrives in batches.
 const POLL_BYTES_MAX: usize = 1 << 20;
@@ -160,8 +160,7 @@ impl Follower {
     /// Returns no events, or an error if the buffered input exceeds its limit.
     fn check_buffer_limit(&self) -> Result<Vec<Event>, InputError> {
         if self.buffer.len() > UNFINISHED_BYTES_MAX {
-            let reason = format!("an event is larger than {UNFINISHED_BYTES_MAX} bytes");
-            return Err(self.error(ParseError { line: 1, reason }));
+            return Err(self.error(ParseError { line: 1, reason: TOO_LARGE.to_owned() }));
         }
         Ok(Vec::new())
     }

@@ -24,6 +24,7 @@ use super::merge::ChunkMerger;
 use super::splitter::ChunkSplitter;
 use crate::collection::Map;
 use crate::history::events::batch::{Batch, ChunkParser, ChunkPosition, TimeField};
+use crate::history::events::parse_error::EVENT_BYTES_MAX;
 
 /// Settings for parallel parsing.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +65,7 @@ pub(super) fn read(
         next_index: 0,
         leftover: Vec::new(),
         at_eof: false,
+        has_failed: false,
         chunk_bytes,
         splitter,
     };
@@ -95,6 +97,9 @@ struct ChunkReader<R> {
     /// Bytes read past the last boundary, which start the next chunk.
     leftover: Vec<u8>,
     at_eof: bool,
+    /// Whether reading has stopped at an I/O error, or at a chunk without a boundary in reach. The
+    /// sequential fallback reports the cause.
+    has_failed: bool,
     chunk_bytes: usize,
     splitter: ChunkSplitter,
 }
@@ -106,9 +111,15 @@ impl<R: Read> ChunkReader<R> {
         chunk.append(&mut self.leftover);
         while !self.at_eof {
             let old_len = chunk.len();
+            self.has_failed |= old_len > EVENT_BYTES_MAX;
+            if self.has_failed {
+                return None;
+            }
             chunk.resize(old_len + self.chunk_bytes, 0);
-            // Stop on an I/O error. The sequential fallback will report it.
-            let read = fill(&mut self.input, &mut chunk[old_len..]).ok()?;
+            let Ok(read) = fill(&mut self.input, &mut chunk[old_len..]) else {
+                self.has_failed = true;
+                return None;
+            };
             chunk.truncate(old_len + read);
             self.at_eof = read < self.chunk_bytes;
             if let Some(end) = self.splitter.last_boundary(chunk, old_len) {

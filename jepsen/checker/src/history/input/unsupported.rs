@@ -8,6 +8,7 @@ use serde_json::{Deserializer, Value as Json};
 
 use super::loaded::InputError;
 use crate::history::events::records;
+use crate::history::formats::jsonl;
 
 const JEPSEN_STORE: &str = "Jepsen's binary test.jepsen format is not supported: use the history.edn in \
                      the same directory";
@@ -70,6 +71,9 @@ fn format_hint(start: &[u8]) -> Option<&'static str> {
         return Some(ISOVISTA);
     }
     let first = start.iter().position(|byte| *byte != b'[' && !byte.is_ascii_whitespace())?;
+    if jsonl::is_too_large(&start[first..]) {
+        return None;
+    }
     let object: Json = Deserializer::from_slice(&start[first..]).into_iter().next()?.ok()?;
     let fields = object.as_object()?;
     if fields.keys().any(|name| records::is_function_field(name)) || fields.contains_key("type") {

@@ -9,12 +9,14 @@
 //!
 //! - Malformed input produces an error with a line number, never a panic.
 //! - Nesting is limited to [`DEPTH_MAX`], so that untrusted input cannot overflow the stack.
+//! - A collection is limited to 64 MiB of text.
 //! - An exact number that does not fit becomes a symbol, instead of being rounded.
 //! - The parser scans bytes, but only stops at character boundaries. Lines are counted lazily.
 
 mod atom;
 mod clojure;
 mod number;
+mod size;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use self::atom::ByteClass;
+use crate::history::events::parse_error::TOO_LARGE;
 use crate::history::events::value::Value;
 
 /// The maximum nesting depth. Typical histories need about four levels.
@@ -276,7 +279,15 @@ impl<'a> EdnReader<'a> {
         let opened = self.offset;
         self.offset += 1;
         let mut items = Vec::new();
+        let mut measure_at = opened + size::UNMEASURED_BYTES_MAX;
         loop {
+            if self.offset > measure_at {
+                if size::is_too_large(&self.text.as_bytes()[opened..]) {
+                    return self.error(TOO_LARGE);
+                }
+                measure_at = usize::MAX;
+            }
+
             self.skip_whitespace(depth + 1)?;
             let number = match self.peek() {
                 Some(byte) if byte == close => {

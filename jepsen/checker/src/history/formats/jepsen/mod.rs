@@ -29,7 +29,7 @@ use self::fast_path::EdnFields;
 use super::edn::{DEPTH_MAX, EdnError, EdnReader};
 use crate::history::events::aliases;
 use crate::history::events::batch::{Batch, ChunkPosition};
-use crate::history::events::parse_error::ParseError;
+use crate::history::events::parse_error::{EVENT_BYTES_MAX, ParseError, TOO_LARGE};
 use crate::history::events::parsed_event::{self, ParsedEvent};
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::TIME_FIELD;
@@ -324,6 +324,9 @@ impl<'a> EdnEventReader<'a> {
                 None => parse_event(form).and_then(|parsed| batch.push_parsed(line, parsed)),
             };
             parsed.map_err(|reason| EdnError { line, reason, unfinished: false })?;
+        }
+        if self.edn.position() - start > EVENT_BYTES_MAX {
+            return Err(EdnError { line, reason: TOO_LARGE.to_owned(), unfinished: false });
         }
         Ok(true)
     }

@@ -13,6 +13,7 @@ use smol_str::SmolStr;
 
 use super::{EDN_KEY, exact, parse_embedded_edn};
 use crate::history::events::batch::Batch;
+use crate::history::events::parse_error::EVENT_BYTES_MAX;
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::TIME_FIELD;
 use crate::history::events::value::{Float, Value};
@@ -273,6 +274,7 @@ impl Visitor<'_> for ProcessVisitor {
 /// Parses the record at the start of `text`, and returns its fields and byte length. Returns `None`
 /// to request the slow path.
 pub(super) fn try_parse_record(text: &str) -> Option<(parsed_event::Fields, usize)> {
+    let text = &text[..text.floor_char_boundary(EVENT_BYTES_MAX)];
     let mut objects = serde_json::Deserializer::from_str(text).into_iter();
     let IgnoredAny = objects.next()?.ok()?;
     let end = objects.byte_offset();

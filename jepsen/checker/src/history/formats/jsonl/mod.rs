@@ -25,6 +25,7 @@ pub(super) mod exact;
 mod fast_path;
 mod reader;
 
+use serde::de::IgnoredAny;
 use serde_json::{Map, Number, Value as Json};
 use smol_str::SmolStr;
 
@@ -34,6 +35,7 @@ pub(crate) use self::reader::skip_truncated_object;
 
 use super::edn::EdnReader;
 use crate::history::events::aliases;
+use crate::history::events::parse_error::EVENT_BYTES_MAX;
 use crate::history::events::parsed_event::{self, ParsedEvent};
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::TIME_FIELD;
@@ -168,12 +170,17 @@ pub(crate) fn leading_records(text: &str) -> impl Iterator<Item = parsed_event::
     let mut rest = text.trim_start().trim_start_matches('[');
     std::iter::from_fn(move || {
         rest = rest.trim_start().trim_start_matches(',');
-        let mut objects = serde_json::Deserializer::from_str(rest).into_iter::<Json>();
-        objects.next()?.ok()?;
-        let object;
-        (object, rest) = rest.split_at(objects.byte_offset());
-        exact::fields(object).ok()
+        let (fields, end) = fast_path::try_parse_record(rest)?;
+        rest = &rest[end..];
+        Some(fields)
     })
+}
+
+/// Whether `text` starts with a JSON value that is too large to parse. This does not build it.
+pub(crate) fn is_too_large(text: &[u8]) -> bool {
+    text.len() > EVENT_BYTES_MAX
+        && serde_json::from_slice::<IgnoredAny>(&text[..EVENT_BYTES_MAX])
+            .is_err_and(|error| error.is_eof())
 }
 
 /// Returns the unknown field names. The caller must have removed the main event fields.

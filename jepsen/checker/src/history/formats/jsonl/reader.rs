@@ -9,9 +9,9 @@
 use serde_json::Deserializer;
 use serde_json::error::Category;
 
-use super::{exact, fast_path, format_syntax_error, parse_event};
+use super::{exact, fast_path, format_syntax_error, is_too_large, parse_event};
 use crate::history::events::batch::{Batch, ChunkPosition};
-use crate::history::events::parse_error::ParseError;
+use crate::history::events::parse_error::{EVENT_BYTES_MAX, ParseError, TOO_LARGE};
 
 /// Parses JSON events from a whole input or one chunk.
 #[derive(Debug)]
@@ -44,6 +44,7 @@ pub(crate) fn skip_truncated_object(text: &str, allow_last_line: bool) -> Option
     let is_next_event = |offset: &usize| {
         let object = &line[*offset..];
         *offset > 0
+            && object.len() <= EVENT_BYTES_MAX
             && object.starts_with("{\"")
             && serde_json::from_str::<fast_path::JsonFields>(object).is_ok()
     };
@@ -155,15 +156,13 @@ impl<'a> JsonEventReader<'a> {
         }
 
         let line = self.line();
+        let object_error =
+            |reason, unfinished| ObjectError { cause: ParseError { line, reason }, unfinished };
         batch.forms += 1;
         if batch.records.is_some()
             && let Some((fields, end)) = fast_path::try_parse_record(rest)
         {
-            let pushed = batch.push_record(line, fields);
-            pushed.map_err(|reason| ObjectError {
-                cause: ParseError { line, reason },
-                unfinished: false,
-            })?;
+            batch.push_record(line, fields).map_err(|reason| object_error(reason, false))?;
             self.offset += end;
             return Ok(true);
         }
@@ -171,7 +170,8 @@ impl<'a> JsonEventReader<'a> {
         if self.one_per_line && batch.records.is_none() {
             // Finding the end of the line is faster than finding the end of the object.
             let end = memchr::memchr(b'\n', rest.as_bytes()).unwrap_or(rest.len());
-            if let Ok(fields) = serde_json::from_str(&rest[..end])
+            if end <= EVENT_BYTES_MAX
+                && let Ok(fields) = serde_json::from_str(&rest[..end])
                 && fast_path::push_event(fields, &rest[..end], line, batch).is_some()
             {
                 self.offset += end;
@@ -180,6 +180,9 @@ impl<'a> JsonEventReader<'a> {
             self.one_per_line = false;
         }
 
+        if is_too_large(rest.as_bytes()) {
+            return Err(object_error(TOO_LARGE.to_owned(), false));
+        }
         let mut objects = Deserializer::from_str(rest).into_iter();
         if batch.records.is_none()
             && let Some(Ok(fields)) = objects.next()
@@ -191,8 +194,6 @@ impl<'a> JsonEventReader<'a> {
         }
 
         // Slow path: build a JSON tree, so that errors can be reported precisely.
-        let object_error =
-            |reason, unfinished| ObjectError { cause: ParseError { line, reason }, unfinished };
         let mut objects = Deserializer::from_str(rest).into_iter();
         let json = match objects.next() {
             Some(Ok(json)) => json,

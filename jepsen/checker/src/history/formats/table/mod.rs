@@ -19,7 +19,7 @@ use csv::{ReaderBuilder, StringRecord};
 use self::header::Header;
 use crate::history::EventType;
 use crate::history::events::batch::Batch;
-use crate::history::events::parse_error::ParseError;
+use crate::history::events::parse_error::{EVENT_BYTES_MAX, ParseError, TOO_LARGE};
 use crate::history::events::records::{self, RecordLayout};
 
 /// The accepted delimiters.
@@ -120,6 +120,12 @@ fn rows(
             let next = text.len() - text[row_end..].trim_start_matches(['\r', '\n']).len();
             line += count_line_breaks(&text[row_start..next]);
             row_start = next;
+            let too_large = || Some(Err(ParseError { line, reason: TOO_LARGE.to_owned() }));
+            // Each cell takes memory, so measure the line before splitting it.
+            let longest = text.as_bytes()[next..].get(..=EVENT_BYTES_MAX);
+            if longest.is_some_and(|row| memchr::memchr2(b'\r', b'\n', row).is_none()) {
+                return too_large();
+            }
             match reader.read_record(&mut cells) {
                 Ok(true) => {}
                 Ok(false) => return None,
@@ -128,6 +134,9 @@ fn rows(
             row_end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
 
             let source = &text[row_start..row_end];
+            if source.len() > EVENT_BYTES_MAX {
+                return too_large();
+            }
             if has_stray_quote(source, &cells, delimiter) {
                 let reason = STRAY_QUOTE.to_owned();
                 return Some(Err(ParseError { line, reason }));
