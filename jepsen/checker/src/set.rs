@@ -2,7 +2,7 @@
 //!
 //! Each read is compared with the adds that completed before it began. There is no search for a
 //! linearization, so the check is weaker than linearizability, but scales to much larger histories.
-//! It needs at most one set lookup per pair of a read and an add.
+//! It needs about one set lookup per add, and per element that a read returned.
 //!
 //! - An element is *lost* if its add was acknowledged, but the last read began later and does not
 //!   contain it. If only earlier reads miss it, those reads are *stale*.
@@ -112,7 +112,7 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
     sort_by_u64_key(&mut acked_adds, |(_, add)| add.returned.unwrap_or(0));
 
     let last_read = reads.iter().max_by_key(|(read, _)| (read.invoked, read.index));
-    let (stale, lost): (Vec<_>, Vec<_>) = find_missed(adds, &acked_adds, reads)
+    let (stale, lost): (Vec<_>, Vec<_>) = find_missed(&acked_adds, reads)
         .into_iter()
         .partition(|(element, ..)| last_read.is_some_and(|(_, seen)| seen.contains(element)));
     let ever_read: BTreeSet<&Value> =
@@ -145,18 +145,21 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
     let last = acked_adds.partition_point(|(_, add)| add.returned < end);
     let is_final = |read: &Operation| acked_adds[last..].iter().all(|(_, add)| follows(read, add));
     let finals: Vec<_> = reads.iter().filter(|(read, _)| is_final(read)).collect();
-    let in_final = |element: &Value| finals.iter().any(|(_, seen)| seen.contains(element));
+    let maybe_added: BTreeSet<&Value> =
+        with_outcome(Outcome::Info).map(|(element, _)| *element).collect();
+    let recovered: BTreeSet<_> =
+        finals.iter().flat_map(|(_, seen)| seen.intersection(&maybe_added)).collect();
     SetReport {
         attempted: adds.len(),
         acknowledged,
-        unknown: with_outcome(Outcome::Info).count(),
+        unknown: maybe_added.len(),
         final_reads: finals.len(),
         lost: lost.len(),
         unexpected: unexpected.len(),
         never_read: with_outcome(Outcome::Ok)
             .filter(|(element, _)| !ever_read.contains(*element))
             .count(),
-        recovered: with_outcome(Outcome::Info).filter(|(element, _)| in_final(element)).count(),
+        recovered: recovered.len(),
         verdict,
     }
 }
@@ -170,23 +173,22 @@ fn follows(read: &Operation, add: &Operation) -> bool {
 /// Returns each missed element, with its add and the first read that missed it. `acked_adds` must
 /// be sorted by return time, so that each read is compared with only a prefix.
 fn find_missed<'a>(
-    adds: &BTreeMap<&'a Value, &'a Operation>,
     acked_adds: &[(&'a Value, &'a Operation)],
     reads: &'a [SetRead<'a>],
 ) -> Vec<(&'a Value, &'a Operation, &'a Operation)> {
-    let mut missed: BTreeMap<&Value, &Operation> = BTreeMap::new();
+    let mut later = acked_adds.iter().copied().peekable();
+    // An element is not looked up again once it was missed, so empty reads cost nothing.
+    let mut expected = Vec::new();
+    let mut missed = BTreeMap::new();
     for (read, seen) in reads {
-        let before = acked_adds.partition_point(|(_, add)| add.returned <= Some(read.invoked));
-        for (element, add) in &acked_adds[..before] {
-            if !seen.contains(element) && follows(read, add) {
-                missed.entry(*element).or_insert(*read);
-            }
+        while let Some(add) = later.next_if(|(_, add)| add.returned <= Some(read.invoked)) {
+            expected.push(add);
         }
+        let absent = expected
+            .extract_if(.., |(element, add)| !seen.contains(*element) && follows(read, add));
+        missed.extend(absent.map(|(element, add)| (element, (element, add, *read))));
     }
-    missed
-        .into_iter()
-        .filter_map(|(element, read)| Some((element, *adds.get(element)?, read)))
-        .collect()
+    missed.into_values().collect()
 }
 
 fn explain_stale_read(element: &Value, add: &Operation, read: &Operation) -> Explanation {

@@ -499,15 +499,19 @@ fn replay_witness<'a, M: Model>(
     (calls, sources): &'a Calls<M>,
     operations: &'a [Operation],
 ) -> impl Iterator<Item = ReplayedCall<'a, M>> {
-    let step = move |state: &mut M::State, source: &u32| {
+    let step = move |state: &mut Option<M::State>, source: &u32| {
         let call = &calls[sources.binary_search(&(*source as usize)).ok()?];
-        *state = model.step(state, &call.input, call.answer())?;
+        let previous = state.take()?;
+        let state = state.insert(model.step_owned(previous, &call.input, call.answer())?);
         let key = model.key_words(&model.key(&call.input));
         let key = key.map_or(String::new(), |key| format!("key {key}: "));
         let state = format!("{key}{}", model.state_words(state));
         Some((call, Step { operation: operations[*source as usize].index, state }))
     };
-    witness.orders.iter().flat_map(move |order| order.calls.iter().scan(model.initial(), step))
+    witness
+        .orders
+        .iter()
+        .flat_map(move |order| order.calls.iter().scan(Some(model.initial()), step))
 }
 
 /// Whether the model accepts every step of `witness`.

@@ -163,7 +163,7 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
             let span = &calls[*index as usize];
             let Call { input, output, .. } = self.call(span.call);
             let output = output.as_ref().filter(|_| span.is_completed());
-            match self.model.step(&state, input, output) {
+            match self.model.step_owned(state, input, output) {
                 Some(next) => state = next,
                 None => return false,
             }

@@ -83,6 +83,15 @@ impl<M: Model> Model for Keyed<M> {
         self.inner.step(state, &input.input, output)
     }
 
+    fn step_owned(
+        &self,
+        state: M::State,
+        input: &Self::Input,
+        output: Option<&M::Output>,
+    ) -> Option<M::State> {
+        self.inner.step_owned(state, &input.input, output)
+    }
+
     fn key(&self, input: &Self::Input) -> Self::Key {
         (input.key, self.inner.key(&input.input))
     }

@@ -82,6 +82,17 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
+    /// Like [`step`](Self::step), but may update `state` in place. Not part of the public API.
+    #[doc(hidden)]
+    fn step_owned(
+        &self,
+        state: Self::State,
+        input: &Self::Input,
+        output: Option<&Self::Output>,
+    ) -> Option<Self::State> {
+        self.step(&state, input, output)
+    }
+
     /// Returns the object that a call accesses. Each object is checked separately, which is sound
     /// because linearizability is a local property (Herlihy and Wing, "Linearizability: A
     /// Correctness Condition for Concurrent Objects", TOPLAS 12, 1990).

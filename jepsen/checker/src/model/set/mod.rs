@@ -137,6 +137,19 @@ impl Set {
     }
 }
 
+/// Whether `query` may return `output` in `state`.
+fn allows(state: &Elements, query: &SetInput, output: Option<&SetOutput>) -> bool {
+    match (query, output) {
+        (_, None) => true,
+        (SetInput::Contains(element), Some(SetOutput::Held(held))) => {
+            state.contains(*element) == *held
+        }
+        (SetInput::Read, Some(SetOutput::All(elements))) => state.equals_sorted(elements),
+        // The output belongs to a different kind of query.
+        (_, Some(_)) => false,
+    }
+}
+
 impl Model for Set {
     type Input = SetInput;
     type Output = SetOutput;
@@ -158,18 +171,26 @@ impl Model for Set {
         input: &SetInput,
         output: Option<&SetOutput>,
     ) -> Option<Elements> {
-        let possible = match (input, output) {
-            (SetInput::Add(element), _) => return Some(state.with(*element)),
-            (SetInput::Remove(element), _) => return Some(state.without(*element)),
-            (_, None) => true,
-            (SetInput::Contains(element), Some(SetOutput::Held(held))) => {
-                state.contains(*element) == *held
+        if self.read_only(input) {
+            return allows(state, input, output).then(|| state.clone());
+        }
+        self.step_owned(state.clone(), input, output)
+    }
+
+    fn step_owned(
+        &self,
+        mut state: Elements,
+        input: &SetInput,
+        output: Option<&SetOutput>,
+    ) -> Option<Elements> {
+        match input {
+            SetInput::Add(element) => state.insert(*element),
+            SetInput::Remove(element) => state.remove(*element),
+            SetInput::Contains(_) | SetInput::Read => {
+                return allows(&state, input, output).then_some(state);
             }
-            (SetInput::Read, Some(SetOutput::All(elements))) => state.equals_sorted(elements),
-            // The output belongs to a different kind of query.
-            (SetInput::Contains(_) | SetInput::Read, Some(_)) => false,
-        };
-        possible.then(|| state.clone())
+        }
+        Some(state)
     }
 
     fn key(&self, input: &SetInput) -> Option<Datum> {

@@ -1,7 +1,8 @@
 //! A persistent sorted set, used as the state of the set model.
 //!
-//! Every step of the model creates a new state, so it must not copy all the elements. They are
-//! stored in shared chunks, and an update copies only the chunk list and one chunk.
+//! Every step of a search creates a new state, so it must not copy all the elements. They are
+//! stored in shared chunks, and an update of a copy duplicates only the chunk list and one chunk. A
+//! replay updates one set in place, which duplicates nothing.
 //!
 //! Elements are strictly ascending within and across chunks, and no chunk is empty. Equality and
 //! hashing depend only on the elements, not on chunk boundaries.
@@ -45,46 +46,34 @@ impl Elements {
         chunk.is_some_and(|chunk| chunk.binary_search(&element).is_ok())
     }
 
-    /// Returns a copy that includes `element`.
-    pub(super) fn with(&self, element: Datum) -> Self {
-        let mut next = self.clone();
+    pub(super) fn insert(&mut self, element: Datum) {
         if self.chunks.is_empty() {
-            next.chunks.push(Arc::new(vec![element]));
+            self.chunks.push(Arc::new(vec![element]));
         } else {
             let index = self.chunk_of(element).min(self.chunks.len() - 1);
-            let Err(position) = self.chunks[index].binary_search(&element) else { return next };
-            let mut chunk = Vec::with_capacity(self.chunks[index].len() + 1);
-            chunk.extend_from_slice(&self.chunks[index][..position]);
-            chunk.push(element);
-            chunk.extend_from_slice(&self.chunks[index][position..]);
+            let Err(position) = self.chunks[index].binary_search(&element) else { return };
+            let chunk = Arc::make_mut(&mut self.chunks[index]);
+            chunk.insert(position, element);
             if chunk.len() > CHUNK_MAX {
                 let upper = chunk.split_off(CHUNK_MAX / 2);
-                next.chunks.insert(index + 1, Arc::new(upper));
+                chunk.shrink_to_fit();
+                self.chunks.insert(index + 1, Arc::new(upper));
             }
-            next.chunks[index] = Arc::new(chunk);
         }
-        next.len += 1;
-        next.sum = next.sum.wrapping_add(hash_element(element));
-        next
+        self.len += 1;
+        self.sum = self.sum.wrapping_add(hash_element(element));
     }
 
-    /// Returns a copy that excludes `element`.
-    pub(super) fn without(&self, element: Datum) -> Self {
-        let mut next = self.clone();
+    pub(super) fn remove(&mut self, element: Datum) {
         let index = self.chunk_of(element);
-        let position = self.chunks.get(index).and_then(|chunk| chunk.binary_search(&element).ok());
-        if let Some(position) = position {
-            let mut chunk = Vec::clone(&self.chunks[index]);
-            chunk.remove(position);
-            if chunk.is_empty() {
-                next.chunks.remove(index);
-            } else {
-                next.chunks[index] = Arc::new(chunk);
-            }
-            next.len -= 1;
-            next.sum = next.sum.wrapping_sub(hash_element(element));
+        let Some(chunk) = self.chunks.get_mut(index) else { return };
+        let Ok(position) = chunk.binary_search(&element) else { return };
+        Arc::make_mut(chunk).remove(position);
+        if chunk.is_empty() {
+            self.chunks.remove(index);
         }
-        next
+        self.len -= 1;
+        self.sum = self.sum.wrapping_sub(hash_element(element));
     }
 
     /// Whether the set equals `sorted`. Compares a whole chunk at a time.
@@ -135,10 +124,10 @@ mod tests {
         for step in 0..20_000_i32 {
             let element = Datum::from(step.wrapping_mul(7919).rem_euclid(4001));
             if step % 3 == 2 {
-                elements = elements.without(element);
+                elements.remove(element);
                 reference.remove(&element);
             } else {
-                elements = elements.with(element);
+                elements.insert(element);
                 reference.insert(element);
             }
             assert_eq!(elements.contains(element), reference.contains(&element));
@@ -146,10 +135,14 @@ mod tests {
         }
         let sorted: Vec<Datum> = reference.into_iter().collect();
         assert!(elements.equals_sorted(&sorted) && !elements.equals_sorted(&sorted[1..]));
-        let rebuilt = sorted.iter().rev().fold(Elements::default(), |set, item| set.with(*item));
-        assert_eq!(rebuilt, elements);
-        assert_ne!(rebuilt.without(sorted[0]).with(Datum::NIL), elements);
-        let emptied = sorted.iter().fold(elements, |set, item| set.without(*item));
-        assert_eq!(emptied, Elements::default());
+        let mut rebuilt = Elements::default();
+        sorted.iter().rev().for_each(|item| rebuilt.insert(*item));
+        let copy = rebuilt.clone();
+        rebuilt.remove(sorted[0]);
+        rebuilt.insert(Datum::NIL);
+        assert_eq!(copy, elements);
+        assert_ne!(rebuilt, elements);
+        sorted.iter().for_each(|item| elements.remove(*item));
+        assert_eq!(elements, Elements::default());
     }
 }
