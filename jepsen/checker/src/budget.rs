@@ -150,6 +150,12 @@ impl Budget {
         if self.steps.is_multiple_of(STEPS_PER_LOOK) { self.check_deadline() } else { Ok(()) }
     }
 
+    /// Returns the deadline, unless there is none.
+    #[cfg(feature = "cli")]
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
     /// Checks the deadline immediately.
     pub fn check_deadline(&self) -> Result<(), Exhausted> {
         match self.deadline {

@@ -37,7 +37,9 @@ pub use events::value;
 pub use file::{Format, History, InputError, Operations, Skipped};
 pub use formats::{edn, elle, jepsen, jsonl};
 #[cfg(feature = "cli")]
-pub(crate) use input::{concatenation::Concatenation, decode::complete_lines};
+pub(crate) use input::{
+    concatenation::Concatenation, decode::complete_lines, source::HistoryReader,
+};
 pub use input::{file, follow, stream};
 pub use pairing::{Clock, Operation, Outcome};
 pub use recorder::{Completion, Recorder, Worker};

@@ -11,6 +11,7 @@ use super::machine::{ClassifiedCalls, StateSpace};
 use super::object::{Decision, NEVER, Object, ObjectCall};
 use super::partition::Partitions;
 use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
+use crate::budget::{Budget, Exhausted, STEPS_PER_LOOK};
 use crate::call::Call;
 use crate::datum::Datum;
 use crate::model::{Distinctions, Effect, Model, ValueAccess, Words};
@@ -64,8 +65,14 @@ pub(super) trait ErasedHistory {
     /// Runs the model's own algorithm on an object's calls.
     fn decide(&self, calls: &[CallSpan]) -> Option<Decision>;
 
-    /// Whether the model accepts every output when the calls are replayed in `order`.
-    fn accepts(&self, calls: &[CallSpan], order: &[u32]) -> bool;
+    /// Whether the model accepts every output when the calls are replayed in `order`. Fails at
+    /// the deadline of `budget`.
+    fn accepts(
+        &self,
+        calls: &[CallSpan],
+        order: &[u32],
+        budget: &Budget,
+    ) -> Result<bool, Exhausted>;
 
     /// Returns a new state space for an object, and the classes of its calls. With
     /// `distinctions`, it merges the states that the calls cannot tell apart.
@@ -157,18 +164,26 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
         self.model.decide(&self.object(calls))
     }
 
-    fn accepts(&self, calls: &[CallSpan], order: &[u32]) -> bool {
+    fn accepts(
+        &self,
+        calls: &[CallSpan],
+        order: &[u32],
+        budget: &Budget,
+    ) -> Result<bool, Exhausted> {
         let mut state = self.model.initial();
-        for index in order {
+        for (steps, index) in (1_u64..).zip(order) {
+            if steps.is_multiple_of(STEPS_PER_LOOK) {
+                budget.check_deadline()?;
+            }
             let span = &calls[*index as usize];
             let Call { input, output, .. } = self.call(span.call);
             let output = output.as_ref().filter(|_| span.is_completed());
             match self.model.step_owned(state, input, output) {
                 Some(next) => state = next,
-                None => return false,
+                None => return Ok(false),
             }
         }
-        true
+        Ok(true)
     }
 
     fn state_space<'s>(

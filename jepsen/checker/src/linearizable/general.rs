@@ -4,6 +4,7 @@
 //! does not apply, two general searches [`race`]. Every linearization is verified by replay.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::erased::{CallSpan, ErasedHistory};
 use super::frontier::SearchResult;
@@ -23,28 +24,32 @@ pub(super) enum ModelResult {
     Refuted { until: u64 },
 }
 
-/// Runs the model's own algorithm. Returns `None` if it does not apply or is inconclusive.
+/// Runs the model's own algorithm. Returns `None` if it does not apply or is inconclusive, and
+/// fails if the deadline passes while its result is verified.
 pub(super) fn run_model_algorithm(
     history: &dyn ErasedHistory,
     calls: &[CallSpan],
     tie_predecessors: &BTreeMap<u32, u32>,
     budget: &Budget,
-) -> Option<ModelResult> {
+) -> Result<Option<ModelResult>, Exhausted> {
     let decision = if tie_predecessors.is_empty() {
-        history.decide(calls)?
+        history.decide(calls)
     } else {
-        tie_refinement::decide(history, calls, tie_predecessors, budget)?
+        tie_refinement::decide(history, calls, tie_predecessors, budget)
     };
+    let Some(decision) = decision else { return Ok(None) };
     match decision {
-        Decision::Contradiction(contradiction) => Some(ModelResult::Contradiction(contradiction)),
+        Decision::Contradiction(contradiction) => {
+            Ok(Some(ModelResult::Contradiction(contradiction)))
+        }
         Decision::Order(order) => {
-            let is_valid = verify::model_order(&order, history, calls, tie_predecessors);
+            let is_valid = verify::model_order(&order, history, calls, tie_predecessors, budget)?;
             debug_assert!(
                 is_valid,
                 "{} returned an invalid linearization: {order:?}",
                 history.name()
             );
-            is_valid.then_some(ModelResult::Order(order))
+            Ok(is_valid.then_some(ModelResult::Order(order)))
         }
     }
 }
@@ -57,7 +62,11 @@ pub(super) fn search(
     tie_predecessors: &BTreeMap<u32, u32>,
     budget: &mut Budget,
 ) -> Result<(ModelResult, Method), Exhausted> {
-    let is_valid = |order: &[u32]| verify::model_order(order, history, calls, tie_predecessors);
+    // A search has taken these steps already, so its result is worth verifying even at the deadline.
+    let unlimited = &Budget::new(Duration::MAX, 0);
+    let is_valid = |order: &[u32]| {
+        verify::model_order(order, history, calls, tie_predecessors, unlimited) == Ok(true)
+    };
     let (outcome, method) = with_machines(history, calls, |dfs, bfs, timed| {
         race::run(dfs, bfs, timed, tie_predecessors, &is_valid, budget)
     })?;

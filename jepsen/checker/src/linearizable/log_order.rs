@@ -12,12 +12,14 @@ use std::collections::BTreeMap;
 
 use super::erased::{CallSpan, ErasedHistory};
 use super::verify;
+use crate::budget::Budget;
 
-/// Returns the calls in log order, if that is a valid linearization.
+/// Returns the calls in log order, if that proves to be a valid linearization before the deadline.
 pub(super) fn decide(
     history: &dyn ErasedHistory,
     calls: &[CallSpan],
     tie_predecessors: &BTreeMap<u32, u32>,
+    budget: &Budget,
 ) -> Option<Vec<u32>> {
     let mut order = Vec::with_capacity(calls.len());
     for (position, span) in (0_u32..).zip(calls) {
@@ -29,5 +31,5 @@ pub(super) fn decide(
     }
     order.sort_unstable();
     let order: Vec<u32> = order.into_iter().map(|(_, _, _, position)| position).collect();
-    verify::model_order(&order, history, calls, tie_predecessors).then_some(order)
+    verify::model_order(&order, history, calls, tie_predecessors, budget).ok()?.then_some(order)
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::erased::{CallSpan, ErasedHistory};
 use super::object::NEVER;
 use super::register_op::{NO_VALUE, RegisterOp};
+use crate::budget::{Budget, Exhausted};
 
 /// Whether `order` contains all completed calls, has no duplicates, and respects real-time and
 /// process order.
@@ -58,15 +59,16 @@ pub(super) fn register_order(
     outputs_match && respects_precedence(order, span, completed, tie_predecessors, ops.len())
 }
 
-/// Whether `order` is a valid linearization of `calls`.
+/// Whether `order` is a valid linearization of `calls`. Fails at the deadline of `budget`.
 pub(super) fn model_order(
     order: &[u32],
     history: &dyn ErasedHistory,
     calls: &[CallSpan],
     tie_predecessors: &BTreeMap<u32, u32>,
-) -> bool {
+    budget: &Budget,
+) -> Result<bool, Exhausted> {
     let completed = calls.iter().filter(|call| call.is_completed()).count();
     let span = |call: u32| (calls[call as usize].invoked, calls[call as usize].returned);
-    history.accepts(calls, order)
-        && respects_precedence(order, span, completed, tie_predecessors, calls.len())
+    Ok(history.accepts(calls, order, budget)?
+        && respects_precedence(order, span, completed, tie_predecessors, calls.len()))
 }

@@ -108,7 +108,7 @@ impl CheckArgs {
         let mut page = None;
         let mut line = 0;
         if self.html.is_some() || self.github {
-            let mut history = source.history(self.format.into(), &time_field)?;
+            let mut history = self.reader(None).history(source.as_stream())?;
             scale.convert_events(&mut history.events);
             let (clock, operations) = history.operations()?;
             let timeline = Page::from_report(&report, &history.events, clock, &operations);

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use same_file::is_same_file;
 
 use super::{CheckArgs, CustomCheck, FileResult, HistorySource, clocks};
+use crate::budget::Budget;
 use crate::collection::Map;
 use crate::history::stream::StreamSource;
-use crate::history::{Concatenation, History, InputError, stream};
+use crate::history::{Concatenation, InputError, stream};
 use crate::plural::counted;
 use crate::transactions::Order;
 
@@ -36,11 +37,12 @@ impl CheckArgs {
 
         let first = files[0].display().to_string();
         let name = format!("{first} and {}", counted(files.len() - 1, "more file"));
-        let warning = self.compare_clocks(&name, &merged)?;
+        let budget = self.budget();
+        let warning = self.compare_clocks(&name, &merged, &budget)?;
         let is_truncated = !merged.truncated.is_empty();
         let source =
             HistorySource::Merged { name, bytes: take(&mut merged.text), is_truncated, warning };
-        let mut result = self.check_source(&source, custom).map_err(|mut error| {
+        let mut result = self.check_within(&source, custom, budget).map_err(|mut error| {
             if let Some(input) = error.downcast_mut::<InputError>()
                 && let Some(location) = merged.locate(input.line)
             {
@@ -60,19 +62,15 @@ impl CheckArgs {
         &self,
         name: &str,
         merged: &Concatenation,
+        budget: &Budget,
     ) -> Result<Option<String>, InputError> {
         if self.consistency.is_some_and(|level| level.order() != Order::RealTime) {
             return Ok(None);
         }
-        let source = StreamSource::Bytes(name, &merged.text);
-        let time_field = self.time_field.clone().unwrap_or_default();
-        let history = match self.model {
-            Some(_) => {
-                History::from_bytes_with(name, &merged.text, self.format.into(), &time_field)
-            }
-            None => History::read_verbatim(source, self.format.into(), &time_field),
-        };
-        match history {
+        // Transactions have no time limit, so they would be checked without this comparison.
+        let deadline =
+            if self.model().transaction_workload().is_some() { None } else { budget.deadline() };
+        match self.reader(deadline).history(StreamSource::Bytes(name, &merged.text)) {
             Ok(history) => clocks::compare(&history, merged),
             // The check itself reports this error.
             Err(_) => Ok(None),

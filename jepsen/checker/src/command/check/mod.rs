@@ -7,7 +7,7 @@
 //! - An unreadable file or an unsupported operation is an input error, reported with its file and
 //!   line. The remaining files are still checked, and the output files are still written, so that
 //!   the results of an earlier run do not stay in place.
-//! - Each file gets the full time and memory budget.
+//! - Each file gets the full time and memory budget. The time includes parsing it.
 //! - An unknown verdict fails with exit code 2, unless `--allow-unknown` is set.
 
 use std::fs;
@@ -15,12 +15,12 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::budget::{Budget, DEFAULT_EXPLANATION_TIME};
+use crate::budget::{Budget, DEFAULT_EXPLANATION_TIME, Exhausted};
 use crate::faults;
 use crate::history::edn::EdnReader;
 use crate::history::stream::StreamSource;
 use crate::history::{
-    Clock, Event, Format, History, InputError, InputHints, Operation, Operations, Outcome,
+    Clock, Event, Format, History, HistoryReader, InputHints, Operation, Operations, Outcome,
     ProcessNames, Skipped, SmolStr, TimeField, Value, complete_lines,
 };
 use crate::junit::{self, Undecided};
@@ -107,7 +107,7 @@ pub struct CheckArgs {
     /// detected, other integers are nanoseconds, and fractions are seconds.
     #[arg(long, value_enum, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
-    /// Time limit for each file. When it is reached, the verdict is unknown.
+    /// Time limit for parsing and checking each file. When it is reached, the verdict is unknown.
     #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT_SECONDS)]
     timeout: u64,
     /// Memory limit for the search in each file. When it is reached, the verdict is unknown.
@@ -386,6 +386,13 @@ impl FileResult {
     fn new(report: Report, page: Option<String>, line: usize) -> Self {
         Self { file: report.subject.clone(), report, page, line, may_be_one_client: false }
     }
+
+    /// The result for the history `subject`, if parsing it has used up the time.
+    fn unread(subject: String, limit: Exhausted) -> Self {
+        let verdict = Verdict::Unknown { why: format!("{limit}; --timeout raises the limit") };
+        let check = Check { name: "parsing".to_owned(), verdict, details: serde_json::Value::Null };
+        Self::new(Report { subject, checks: vec![check], ..Report::default() }, None, 0)
+    }
 }
 
 /// The source of a history.
@@ -436,21 +443,10 @@ impl<'a> HistorySource<'a> {
         }
     }
 
-    fn operations(&self, format: Format, time_field: &TimeField) -> Result<Operations, InputError> {
-        match self {
-            HistorySource::File(path) => Operations::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
-                Operations::from_bytes_with(name, bytes, format, time_field)
-            }
-        }
-    }
-
-    fn history(&self, format: Format, time_field: &TimeField) -> Result<History, InputError> {
-        match self {
-            HistorySource::File(path) => History::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
-                History::from_bytes_with(name, bytes, format, time_field)
-            }
+    fn name(&self) -> String {
+        match self.as_stream() {
+            StreamSource::File(path) => path.display().to_string(),
+            StreamSource::Bytes(name, _) => name.to_owned(),
         }
     }
 }
@@ -588,24 +584,39 @@ impl CheckArgs {
         source: &HistorySource<'_>,
         custom: Option<CustomCheck<'_>>,
     ) -> anyhow::Result<FileResult> {
+        self.check_within(source, custom, self.budget())
+    }
+
+    fn check_within(
+        &self,
+        source: &HistorySource<'_>,
+        custom: Option<CustomCheck<'_>>,
+        budget: Budget,
+    ) -> anyhow::Result<FileResult> {
         self.check_model_options()?;
         if let Some(workload) = self.model().transaction_workload() {
             return self.check_transactions(source, workload);
         }
 
         let started = Instant::now();
-        let (mut paired, mut history) = self.load(source)?;
+        let (mut paired, mut history) = match self.load(source, &budget) {
+            Err(_) if let Err(limit) = budget.check_deadline() => {
+                return Ok(FileResult::unread(source.name(), limit));
+            }
+            loaded => loaded?,
+        };
         let times = self.time_source(&paired.name, paired.clock, paired.hints);
         let scale = times.rescale(&mut paired.operations)?;
         let events = history.as_mut().map_or(&mut [][..], |history| &mut history.events);
         scale.convert_events(events);
 
-        let mut results = self.check_operations(&paired, events, custom).map_err(|error| {
-            match error.downcast() {
+        let mut results =
+            self.check_operations(&paired, events, custom, budget).map_err(|error| match error
+                .downcast()
+            {
                 Ok(OpError { index, reason }) => paired.error_at(index, reason).into(),
                 Err(other) => other,
-            }
-        })?;
+            })?;
         let lost_line = matches!(source, HistorySource::Merged { is_truncated: true, .. })
             || paired.skipped.other_lines > 0;
         if lost_line && paired.hints.has_records {
@@ -639,11 +650,14 @@ impl CheckArgs {
     }
 
     /// Reads the operations. The events are kept only if the page or the model needs them.
-    fn load(&self, source: &HistorySource<'_>) -> anyhow::Result<(Operations, Option<History>)> {
-        let time_field = self.time_field.clone().unwrap_or_default();
+    fn load(
+        &self,
+        source: &HistorySource<'_>,
+        budget: &Budget,
+    ) -> anyhow::Result<(Operations, Option<History>)> {
+        let reader = self.reader(budget.deadline());
         if self.model() == ModelName::Custom {
-            let history =
-                History::read_verbatim(source.as_stream(), self.format.into(), &time_field)?;
+            let history = reader.history(source.as_stream())?;
             let (clock, operations) = history.operations()?;
             return Ok((Operations::from_paired(&history, clock, operations), Some(history)));
         }
@@ -655,12 +669,12 @@ impl CheckArgs {
         };
         let has_versions = self.model() == ModelName::VersionedKv;
         if self.html.is_none() && !has_versions {
-            let mut paired = source.operations(self.format.into(), &time_field)?;
+            let mut paired = reader.operations(source.as_stream())?;
             paired.operations.iter_mut().for_each(normalize);
             return Ok((paired, None));
         }
 
-        let mut history = source.history(self.format.into(), &time_field)?;
+        let mut history = reader.history(source.as_stream())?;
         let (clock, mut operations) = history.operations()?;
         operations.iter_mut().for_each(normalize);
         if has_versions {
@@ -669,11 +683,21 @@ impl CheckArgs {
         Ok((Operations::from_paired(&history, clock, operations), Some(history)))
     }
 
+    fn reader(&self, deadline: Option<Instant>) -> HistoryReader {
+        HistoryReader {
+            format: self.format.into(),
+            time_field: self.time_field.clone().unwrap_or_default(),
+            is_verbatim: self.model() == ModelName::Custom,
+            deadline,
+        }
+    }
+
     fn check_operations(
         &self,
         paired: &Operations,
         events: &[Event],
         custom: Option<CustomCheck<'_>>,
+        budget: Budget,
     ) -> anyhow::Result<CheckResults> {
         let Operations { operations, others: unknown_fields, .. } = paired;
         let clock = paired.clock;
@@ -686,7 +710,7 @@ impl CheckArgs {
             model: model.clone(),
             clock,
             faults: &faults::intervals(events, clock),
-            budget: self.budget(),
+            budget,
             progress,
             with_linearization: self.html.is_some(),
             explain: self.explain,

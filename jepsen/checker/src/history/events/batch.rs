@@ -9,6 +9,7 @@
 //! it.
 
 use std::mem::take;
+use std::time::Instant;
 
 use smol_str::SmolStr;
 
@@ -22,6 +23,9 @@ use super::records::{OperationRecord, RecordConverter};
 use super::skipped::Skipped;
 use super::timestamp::{RawTimestamp, TIME_FIELD};
 use super::value::Value;
+
+/// The number of forms that a parser reads between two looks at the clock.
+const FORMS_PER_LOOK: usize = 1024;
 
 /// The position of a chunk in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +52,10 @@ pub(crate) struct Batch {
     pub(crate) skipped: Skipped,
     /// The number of newlines in the chunk.
     pub(crate) newlines: usize,
-    /// The number of EDN forms or JSON objects in the chunk, whether or not they were events.
+    /// The number of EDN forms, JSON objects, rows or lines so far, whether or not they were events.
     pub(crate) forms: usize,
+    /// The time at which the parser gives up.
+    pub(crate) deadline: Option<Instant>,
     /// The size of the chunk.
     pub(crate) bytes: usize,
     /// The closing bracket to expect, if the events are wrapped in a vector or list.
@@ -109,6 +115,17 @@ impl Batch {
     /// Creates an empty batch that takes timestamps from `time_field`.
     pub(crate) fn new(time_field: &TimeField) -> Self {
         Self { time_field: time_field.clone(), ..Self::default() }
+    }
+
+    /// Counts the form that is about to be parsed. Fails if the deadline has passed.
+    pub(crate) fn begin_form(&mut self) -> Result<(), String> {
+        self.forms += 1;
+        if self.forms.is_multiple_of(FORMS_PER_LOOK)
+            && self.deadline.is_some_and(|end| Instant::now() >= end)
+        {
+            return Err("the time limit was reached".to_owned());
+        }
+        Ok(())
     }
 
     /// Stores the unknown fields of the next event, and extracts its timestamp if one of them holds

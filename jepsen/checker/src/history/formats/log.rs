@@ -66,6 +66,7 @@ pub(crate) fn looks_like_history_txt(text: &str) -> bool {
 pub(crate) fn read_txt_chunk(text: &str, batch: &mut Batch) -> Result<(), ParseError> {
     for (position, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let error_at_line = |reason| ParseError { line: position + 1, reason };
+        batch.begin_form().map_err(error_at_line)?;
         let Some(columns) = LogColumns::parse(line) else {
             if batch.ends_in_error && !may_be_malformed_event(line) {
                 batch.skipped.other_lines += 1;
@@ -99,6 +100,7 @@ pub(crate) fn read_log_chunk(chunk: &[u8], batch: &mut Batch) -> Result<(), Pars
     let logger = memmem::Finder::new(LOGGER);
     for (position, bytes) in chunk.split(|byte| *byte == b'\n').enumerate() {
         let error_at_line = |reason| ParseError { line: position + 1, reason };
+        batch.begin_form().map_err(error_at_line)?;
         batch.newlines = position;
         let line = String::from_utf8_lossy(bytes.trim_suffix(b"\r"));
         let after = logger.find(line.as_bytes()).map(|offset| &line[offset + LOGGER.len()..]);

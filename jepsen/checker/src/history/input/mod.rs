@@ -18,7 +18,7 @@ mod line_prefixes;
 mod loaded;
 mod merge;
 mod parallel;
-mod source;
+pub(super) mod source;
 mod splitter;
 pub mod stream;
 #[cfg(test)]

@@ -14,11 +14,14 @@ use std::io::{self, Read};
 use std::mem::take;
 use std::path::Path;
 use std::str;
+use std::time::Instant;
 
 use super::loaded::{History, InputError, Operations};
 use super::merge::ChunkMerger;
 use super::parallel::{self, ParallelConfig};
 use super::splitter::ChunkSplitter;
+#[cfg(feature = "cli")]
+use super::stream::StreamSource;
 use super::{decode, line_prefixes, unsupported};
 use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
 use crate::history::events::line_map::LineMap;
@@ -80,23 +83,40 @@ pub(super) fn read_history(
     with_source(name, origin, format, time_field, config, |source| source.read_history(config))
 }
 
+/// Reads histories with the settings of the command.
 #[cfg(feature = "cli")]
-impl History {
-    /// Reads a history for a custom model, without interpreting the results of its records.
-    pub(crate) fn read_verbatim(
-        source: super::stream::StreamSource<'_>,
-        format: Format,
-        time_field: &TimeField,
-    ) -> Result<Self, InputError> {
-        use super::stream::StreamSource;
+pub(crate) struct HistoryReader {
+    pub(crate) format: Format,
+    pub(crate) time_field: TimeField,
+    /// Whether to leave the results of records as they are, for a custom model.
+    pub(crate) is_verbatim: bool,
+    /// Reading fails after this time.
+    pub(crate) deadline: Option<Instant>,
+}
 
+#[cfg(feature = "cli")]
+impl HistoryReader {
+    pub(crate) fn history(&self, source: StreamSource<'_>) -> Result<History, InputError> {
+        self.read(source, |input, config| input.read_history(config))
+    }
+
+    pub(crate) fn operations(&self, source: StreamSource<'_>) -> Result<Operations, InputError> {
+        self.read(source, |input, config| input.read_operations(config))
+    }
+
+    fn read<T>(
+        &self,
+        source: StreamSource<'_>,
+        read: fn(&DetectedInput<'_>, ParallelConfig) -> Result<T, InputError>,
+    ) -> Result<T, InputError> {
         let (name, origin) = match source {
             StreamSource::File(path) => (path.display().to_string(), InputLocation::File(path)),
             StreamSource::Bytes(name, bytes) => (name.to_owned(), InputLocation::Memory(bytes)),
         };
+        let results = if self.is_verbatim { Results::Verbatim } else { Results::Interpreted };
         let config = ParallelConfig::default();
-        with_source(&name, origin, format, time_field, config, |input| {
-            DetectedInput { results: Results::Verbatim, ..input.clone() }.read_history(config)
+        with_source(&name, origin, self.format, &self.time_field, config, |input| {
+            read(&DetectedInput { results, deadline: self.deadline, ..input.clone() }, config)
         })
     }
 }
@@ -168,6 +188,7 @@ struct DetectedInput<'a> {
     closing: Option<u8>,
     splitter: ChunkSplitter,
     time_field: &'a TimeField,
+    deadline: Option<Instant>,
 }
 
 impl<'a> DetectedInput<'a> {
@@ -189,7 +210,18 @@ impl<'a> DetectedInput<'a> {
         let time_field = &TimeField::Unsaid;
         let layout = syntax.record_layout(start);
         let results = Results::Interpreted;
-        Self { name, contents, bytes, syntax, layout, results, closing, splitter, time_field }
+        Self {
+            name,
+            contents,
+            bytes,
+            syntax,
+            layout,
+            results,
+            closing,
+            splitter,
+            time_field,
+            deadline: None,
+        }
     }
 
     fn read_history(&self, config: ParallelConfig) -> Result<History, InputError> {
@@ -288,7 +320,7 @@ impl<'a> DetectedInput<'a> {
 
         let mut sink = |batch: &mut Batch| {
             let estimated_chunks = self.bytes.div_ceil(batch.bytes.max(1));
-            sink(batch, estimated_chunks)
+            self.deadline.is_none_or(|end| Instant::now() < end) && sink(batch, estimated_chunks)
         };
         let text: Box<dyn Read + Send> = match self.contents {
             Contents::Decoded(text) => Box::new(text),
@@ -311,6 +343,7 @@ impl<'a> DetectedInput<'a> {
 
         let mut batch = Batch::new(self.time_field);
         let mut merger = ChunkMerger::default();
+        batch.deadline = self.deadline;
         batch.records =
             self.layout.map(|layout| Box::new(RecordConverter::new(layout, self.results)));
         let parsed = (self.syntax.parser())(&text, ChunkPosition::Whole, &mut batch);

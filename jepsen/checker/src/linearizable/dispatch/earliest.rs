@@ -82,7 +82,7 @@ impl HistoryChecker<'_> {
             if search.is_exhausted() {
                 break;
             }
-            if self.check_log_order(other).is_none() {
+            if self.check_log_order(other, budget).is_none() {
                 search.bisect(other, &self.subhistory(other));
             }
         }
@@ -140,7 +140,7 @@ impl HistoryChecker<'_> {
 
         let Subhistory { calls, tie_predecessors } = subhistory;
         match general::run_model_algorithm(self.history, calls, tie_predecessors, budget) {
-            Some(general::ModelResult::Contradiction(Contradiction { calls, argument })) => {
+            Ok(Some(general::ModelResult::Contradiction(Contradiction { calls, argument }))) => {
                 *found = Counterexample { calls, argument };
             }
             // The facts still hold, but the name of the anomaly may not.

@@ -132,7 +132,7 @@ impl HistoryChecker<'_> {
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
         let mut pending = Vec::new();
         for object in objects {
-            match self.check_log_order(object) {
+            match self.check_log_order(object, budget) {
                 Some(order) => {
                     found[object] = Some(self.to_history_order(object, order, Method::LogOrder));
                     self.progress.on_valid_object();
@@ -145,12 +145,12 @@ impl HistoryChecker<'_> {
     }
 
     /// Returns the object's log order if it is a valid linearization.
-    fn check_log_order(&self, object: usize) -> Option<Vec<u32>> {
+    fn check_log_order(&self, object: usize, budget: &Budget) -> Option<Vec<u32>> {
         if !self.partitions.has_log_indexes {
             return None;
         }
         let subhistory = self.subhistory(object);
-        log_order::decide(self.history, &subhistory.calls, &subhistory.tie_predecessors)
+        log_order::decide(self.history, &subhistory.calls, &subhistory.tie_predecessors, budget)
     }
 
     /// Checks an object with the model's own algorithm if it applies, and otherwise with the
@@ -165,7 +165,7 @@ impl HistoryChecker<'_> {
             &subhistory.calls,
             &subhistory.tie_predecessors,
             budget,
-        ) {
+        )? {
             return Ok(ObjectResult::from_model(result, Method::Procedure));
         }
 

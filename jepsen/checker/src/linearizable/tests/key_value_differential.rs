@@ -245,7 +245,15 @@ fn frontier_accepts(
     let has_crashed_tie = ties.keys().any(|second| !spans[*second as usize].is_completed());
     match result {
         SearchResult::Refuted { .. } => Some(false),
-        SearchResult::Order(order) if verify::model_order(&order, &history, &spans, ties) => {
+        SearchResult::Order(order)
+            if verify::model_order(
+                &order,
+                &history,
+                &spans,
+                ties,
+                &Budget::new(Duration::MAX, 0),
+            ) == Ok(true) =>
+        {
             Some(true)
         }
         SearchResult::Order(_) if has_crashed_tie => None,

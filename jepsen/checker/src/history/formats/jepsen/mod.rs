@@ -299,7 +299,7 @@ impl<'a> EdnEventReader<'a> {
 
         let line = self.edn.line();
         let start = self.edn.position();
-        batch.forms += 1;
+        batch.begin_form().map_err(|reason| EdnError { line, reason, unfinished: false })?;
         if batch.records.is_some() || self.try_fast_path(line, batch).is_none() {
             self.edn.rewind(start);
             let form = match self.edn.form(self.depth) {

@@ -158,7 +158,7 @@ impl<'a> JsonEventReader<'a> {
         let line = self.line();
         let object_error =
             |reason, unfinished| ObjectError { cause: ParseError { line, reason }, unfinished };
-        batch.forms += 1;
+        batch.begin_form().map_err(|reason| object_error(reason, false))?;
         if batch.records.is_some()
             && let Some((fields, end)) = fast_path::try_parse_record(rest)
         {

@@ -83,6 +83,7 @@ pub(crate) fn read(text: &str, batch: &mut Batch) -> Result<(), ParseError> {
     batch.skipped.other_lines += header.count_title_rows(text)?;
     for row in header.body(text) {
         let Row { line, cells } = row?;
+        batch.begin_form().map_err(|reason| ParseError { line, reason })?;
         let pushed = header.fields(&cells).and_then(|fields| match batch.records {
             Some(_) => batch.push_record(line, fields),
             None => batch.push_parsed(line, records::event_from_row(fields)?),
