@@ -1,4 +1,4 @@
-//! A map and a sort that are cheap to compile.
+//! Helpers for collections that are cheap to compile, or save memory.
 //!
 //! `BTreeMap` and the standard sorts generate a lot of code for each element type. We therefore use
 //! [`Map`] for plain lookups, and [`sort_by_u64_key`] where speed does not matter. Both are
@@ -22,4 +22,16 @@ pub(crate) fn sort_by_u64_key<T: Clone>(items: &mut Vec<T>, key: impl Fn(&T) -> 
         sorted.push(items[index as usize].clone());
     }
     *items = sorted;
+}
+
+/// Iterates over `items`, and frees their buffer along the way. Converting a large vector then does
+/// not need the memory for both the input and the output.
+pub(crate) fn into_shrinking_iter<T>(mut items: Vec<T>) -> impl Iterator<Item = T> {
+    items.reverse();
+    std::iter::from_fn(move || {
+        if items.len() < items.capacity() / 8 * 7 {
+            items.shrink_to_fit();
+        }
+        items.pop()
+    })
 }

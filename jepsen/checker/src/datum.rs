@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::collection::Map;
 use crate::history::Value;
 
 /// An interned value.
@@ -66,6 +67,8 @@ impl fmt::Debug for Datum {
 #[derive(Clone, Debug, Default)]
 pub struct Dictionary {
     indexes: BTreeMap<Value, u64>,
+    /// The indexes of strings, which most keys are. Hashing one is faster than comparing it.
+    text_indexes: Map<String, u64>,
     values: Vec<Value>,
 }
 
@@ -82,14 +85,14 @@ impl Dictionary {
 
     fn intern(&mut self, value: &Value) -> Datum {
         let next = self.values.len() as u64;
-        let index = match self.indexes.get(value) {
-            Some(index) => *index,
-            None => {
-                self.indexes.insert(value.clone(), next);
-                self.values.push(value.clone());
-                next
-            }
+        let index = match value {
+            Value::Text(text) => *self.text_indexes.entry_ref(text).or_insert(next),
+            _ if let Some(index) = self.indexes.get(value) => *index,
+            _ => *self.indexes.entry(value.clone()).or_insert(next),
         };
+        if index == next {
+            self.values.push(value.clone());
+        }
         Datum(index << TAG_BITS | TAG_INTERNED)
     }
 

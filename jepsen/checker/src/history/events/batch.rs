@@ -23,6 +23,7 @@ use super::records::{OperationRecord, RecordConverter};
 use super::skipped::Skipped;
 use super::timestamp::{RawTimestamp, TIME_FIELD};
 use super::value::Value;
+use crate::collection::into_shrinking_iter;
 
 /// The number of forms that a parser reads between two looks at the clock.
 const FORMS_PER_LOOK: usize = 1024;
@@ -200,7 +201,8 @@ impl Batch {
             self.time_field = TimeField::Nowhere;
             self.hints.has_records = true;
         }
-        for record in records {
+        self.events.reserve_exact(2 * records.len());
+        for record in into_shrinking_iter(records) {
             let line = record.line;
             self.push_operation(record).map_err(|reason| ParseError { line, reason })?;
         }
@@ -216,7 +218,8 @@ impl Batch {
             let negative_time;
             (event.time, negative_time) = self.record_time(invoked);
             let raw_process = completion.raw_process.clone();
-            let key = completion.key.clone();
+            // The completion inherits the key.
+            let key = completion.key.take();
             self.push_parsed(
                 line,
                 ParsedEvent {

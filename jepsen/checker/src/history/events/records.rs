@@ -19,7 +19,7 @@
 //! These files are parsed sequentially. They cannot be followed, because an operation in flight has
 //! no record yet.
 
-use smol_str::SmolStr;
+use smol_str::{SmolStr, StrExt};
 
 use super::flags::{TimeoutColumn, parse_flag};
 use super::hints::InputHints;
@@ -280,7 +280,7 @@ impl RecordConverter {
         mut fields: Fields,
     ) -> Result<Option<ParsedEvent>, String> {
         let raw_process = take_non_nil(&mut fields, &CLIENT_FIELDS)
-            .map(|raw_process| RawProcess::from_name(&raw_process.to_name()));
+            .map(|raw_process| RawProcess::from_name(&raw_process.as_name()));
         if raw_process == Some(RawProcess::Resolved(Process::Nemesis)) {
             return self.push_nemesis(line, fields);
         }
@@ -371,12 +371,13 @@ impl RecordConverter {
         }
         let input = remove_field(&mut fields, &["input"]);
         let output = remove_field(&mut fields, &OUTPUT_FIELDS);
-        let mut f = get_field(&fields, &FUNCTION_FIELDS).map(Value::to_name).unwrap_or_default();
-        f.make_ascii_lowercase();
-        if self.results == Results::Verbatim {
-            // The rules below apply to the function names of the built-in models.
-            f.clear();
-        }
+        // The rules below apply to the function names of the built-in models.
+        let f = match get_field(&fields, &FUNCTION_FIELDS) {
+            Some(f) if self.results == Results::Interpreted => {
+                f.as_name().to_ascii_lowercase_smolstr()
+            }
+            _ => SmolStr::default(),
+        };
         let (outcome, output) = interpret_ack(&f, &fields, outcome, output)?;
 
         let is_read = parsed_event::is_read(&f);
@@ -542,7 +543,7 @@ pub(crate) fn event_from_row(mut fields: Fields) -> Result<ParsedEvent, String> 
     if is_read && kind == EventType::Ok {
         check_read_result(&fields, None)?;
     }
-    build_event(RawProcess::from_name(&process.to_name()), kind, fields, false)
+    build_event(RawProcess::from_name(&process.as_name()), kind, fields, false)
 }
 
 /// Builds an event, without a timestamp, from the remaining fields of a record.
@@ -553,7 +554,7 @@ fn build_event(
     has_value: bool,
 ) -> Result<ParsedEvent, String> {
     let mut take_name =
-        |names: &[&str]| take_non_nil(&mut fields, names).map(|name| name.to_name().into());
+        |names: &[&str]| take_non_nil(&mut fields, names).map(|name| SmolStr::new(name.as_name()));
     let f: Option<SmolStr> = take_name(&FUNCTION_FIELDS);
     let node = take_name(&["node"]);
     let request = take_name(&["request"]);
@@ -581,6 +582,8 @@ fn build_event(
         return Err(format!("the record has no value, and `{name}` would be ignored: {reason}"));
     }
 
+    // The fields that remain are kept for every record.
+    fields.shrink_to_fit();
     let details = Details { node, request, error }.boxed();
     let event = Event::new(Process::Nemesis, kind, &f, value.unwrap_or_default());
     let event = Event { log_index, details, ..event };
@@ -674,7 +677,12 @@ fn parse_return_time(
 
 /// Merges the various error and timeout fields into a single `"error"` field.
 fn normalize_error(fields: &mut Fields, timed_out: bool) {
-    let errors = ERROR_FIELDS.map(|name| remove_field(fields, &[name]).filter(is_error));
+    let mut error = None;
+    for name in ERROR_FIELDS {
+        if let Some(found) = remove_field(fields, &[name]).filter(is_error) {
+            error.get_or_insert(found);
+        }
+    }
     // Unlike `timeout`, a field named `timed_out` cannot be a setting.
     let timeout = if timed_out {
         remove_field(fields, &["timeout"])
@@ -690,8 +698,7 @@ fn normalize_error(fields: &mut Fields, timed_out: bool) {
         }
     }
     let timeout = timeout.map(|_| Value::from("timeout"));
-    let error = errors.into_iter().flatten().next().or(timeout);
-    fields.extend(error.map(|error| ("error".into(), error)));
+    fields.extend(error.or(timeout).map(|error| ("error".into(), error)));
 }
 
 /// Interprets a result such as `"ok"` or `false` as an outcome instead of a value.
@@ -783,12 +790,26 @@ fn take_time(fields: &mut Fields, name: &str) -> Result<Option<RawTimestamp>, St
 }
 
 /// Compares a field name with the normalized name `wanted`, ignoring case, `_` and `-`.
+#[inline]
 pub(crate) fn matches_name(name: &str, wanted: &str) -> bool {
+    // Each record needs hundreds of comparisons, and the first letter decides nearly all of them.
+    if let (Some(first @ b'a'..=b'z'), Some(expected)) =
+        (name.bytes().next(), wanted.bytes().next())
+        && first != expected
+    {
+        return false;
+    }
+    name == wanted || normalizes_to(name, wanted)
+}
+
+#[inline(never)]
+fn normalizes_to(name: &str, wanted: &str) -> bool {
     let bytes = name.bytes().filter(|byte| !matches!(byte, b'_' | b'-'));
     bytes.map(|byte| byte.to_ascii_lowercase()).eq(wanted.bytes())
 }
 
 /// Returns the index of the field that matches the earliest entry of `names`.
+#[inline]
 pub(super) fn field_index(fields: &Fields, names: &[&str]) -> Option<usize> {
     names.iter().find_map(|wanted| fields.iter().position(|(name, _)| matches_name(name, wanted)))
 }
@@ -797,11 +818,13 @@ fn get_field<'a>(fields: &'a Fields, names: &[&str]) -> Option<&'a Value> {
     Some(&fields[field_index(fields, names)?].1)
 }
 
+#[inline]
 fn remove_field(fields: &mut Fields, names: &[&str]) -> Option<Value> {
     Some(fields.remove(field_index(fields, names)?).1)
 }
 
 /// Removes a field, treating nil as absent.
+#[inline]
 fn take_non_nil(fields: &mut Fields, names: &[&str]) -> Option<Value> {
     remove_field(fields, names).filter(|value| *value != Value::Nil)
 }

@@ -9,6 +9,7 @@
 //! `Display` writes EDN that [`EdnReader`](crate::history::formats::edn::EdnReader) parses back to
 //! an equal value.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -171,9 +172,14 @@ impl Value {
 
     /// Formats keywords, symbols and strings without colons or quotes, and other values as EDN.
     pub fn to_name(&self) -> String {
+        self.as_name().into_owned()
+    }
+
+    /// Like [`to_name`](Self::to_name), but borrows the name if it can.
+    pub(crate) fn as_name(&self) -> Cow<'_, str> {
         match self {
-            Value::Text(text) | Value::Keyword(text) | Value::Symbol(text) => text.clone(),
-            other => other.to_string(),
+            Value::Text(text) | Value::Keyword(text) | Value::Symbol(text) => text.into(),
+            other => other.to_string().into(),
         }
     }
 }

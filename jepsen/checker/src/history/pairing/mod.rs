@@ -25,6 +25,7 @@ use rustc_hash::FxBuildHasher;
 use smol_str::SmolStr;
 
 use super::{Details, Event, EventType, Process, Value};
+use crate::collection::into_shrinking_iter;
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -388,7 +389,7 @@ pub fn pair(events: &[Event]) -> Result<(Clock, Vec<Operation>), PairingError> {
 
 /// Like [`pair`], but consumes the events instead of cloning them.
 pub fn pair_owned(events: Vec<Event>) -> Result<(Clock, Vec<Operation>), PairingError> {
-    collect_operations(Clock::of(&events), events.len(), events.into_iter())
+    collect_operations(Clock::of(&events), events.len(), into_shrinking_iter(events))
 }
 
 fn collect_operations(

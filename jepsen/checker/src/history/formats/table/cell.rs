@@ -23,6 +23,14 @@ pub(super) fn parse(
     kind: Option<FieldKind>,
     delimiter: u8,
 ) -> Result<Value, &'static str> {
+    // Most cells are plain integers, to which none of the rules below applies.
+    if matches!(kind, None | Some(FieldKind::Value | FieldKind::Time | FieldKind::Other))
+        && cell.starts_with(|first| matches!(first, '1'..='9'))
+        && let Ok(number) = cell.parse()
+    {
+        return Ok(Value::Int(number));
+    }
+
     let text = cell.trim();
     if kind == Some(FieldKind::Value)
         && let Some(list) = parse_braced_list(text)
@@ -33,7 +41,7 @@ pub(super) fn parse(
     let value = parse_collection(text).unwrap_or_else(|| parse_scalar(text));
     match kind {
         _ if value == Value::Nil => Ok(value),
-        Some(FieldKind::Name) => Ok(Value::Text(value.to_name().to_ascii_lowercase())),
+        Some(FieldKind::Name) => Ok(Value::Text(value.as_name().to_ascii_lowercase())),
         Some(FieldKind::Flag) => Ok(parse_flag(&value).map_or(value, Value::Bool)),
         Some(FieldKind::Error) if parse_flag(&value) == Some(false) => Ok(Value::Nil),
         // A word such as `WAHR` may mean true, so it cannot be ignored as a setting.
@@ -44,7 +52,11 @@ pub(super) fn parse(
             Err("is not a boolean: write true or false")
         }
         Some(FieldKind::Time) if is_infinite(&value) => Ok(value),
-        Some(_) if text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok() => {
+        Some(_)
+            if text.bytes().any(|byte| byte == b'+')
+                && text.contains("E+")
+                && text.replace(',', ".").parse::<f64>().is_ok() =>
+        {
             Err("may have been rounded by a spreadsheet: export the column with all its digits")
         }
         // pandas converts a column of integers to floats if it has an empty cell.
@@ -91,6 +103,9 @@ fn parse_scalar(text: &str) -> Value {
 }
 
 fn parse_number(text: &str) -> Option<Value> {
+    if !text.starts_with(|first| matches!(first, '0'..='9' | '-')) {
+        return None;
+    }
     // pandas writes 7 as 7.0 in a column that has empty cells.
     let digits = text.strip_suffix(".0").filter(|digits| !digits.contains('.')).unwrap_or(text);
     digits.parse::<Number>().ok()?;

@@ -152,7 +152,7 @@ fn rows(
 /// Whether a quote at the start of a value made the reader join several rows of `source` into
 /// `cells`. The reader tolerates both an unclosed quote and text after a closing quote.
 fn has_stray_quote(source: &str, cells: &StringRecord, delimiter: u8) -> bool {
-    if !cells.as_slice().contains(['\r', '\n']) {
+    if memchr::memchr2(b'\r', b'\n', cells.as_slice().as_bytes()).is_none() {
         return false;
     }
 
