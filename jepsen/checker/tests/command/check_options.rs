@@ -161,7 +161,7 @@ fn keyed_counter_add_may_echo_or_omit_amount() {
             line(at * 20, 0, "invoke", "add", "[7 2]") + &line(at * 20 + 10, 0, "ok", "add", result)
         };
         fs::write(&path, (0..).zip(results).map(add).collect::<String>()).unwrap();
-        check(&path, "--model counter --keyed").status.code()
+        check(&path, "--model counter --keyed --require-evidence=false").status.code()
     };
     assert_eq!(code(["[7 2]", "[7 2]", "[7 nil]"]), Some(0));
     assert_eq!(code(["[7 2]", "[7 nil]", "[7 6]"]), Some(0), "sums");

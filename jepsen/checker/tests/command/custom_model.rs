@@ -51,7 +51,8 @@ fn model_may_return_several_states() {
         .assert_verdict(0, "holds for 4 operations");
     check_with_script(coin, &[toss(), look(2), look(1)], &[])
         .assert_verdict(1, "process c called look and got 1");
-    check_with_script(coin, &[look(2)], &["--initial", "2"]).assert_verdict(0, "holds");
+    check_with_script(coin, &[look(2)], &["--initial", "2", "--require-evidence=false"])
+        .assert_verdict(0, "holds");
 }
 
 #[test]
@@ -88,8 +89,12 @@ fn get_with_an_error_may_take_effect() {
 fn results_reach_the_model_unchanged() {
     for (f, output) in [("put", json!("ok")), ("write", json!(false)), ("acquire", json!(false))] {
         let cases = format!(r#"*'"input":1,"output":{output},'*) states 0 ;;"#);
-        check_with_script(&cases, &[json!({"f": f, "input": 1, "output": output})], &[])
-            .assert_verdict(0, "holds for 1 operation");
+        check_with_script(
+            &cases,
+            &[json!({"f": f, "input": 1, "output": output})],
+            &["--require-evidence=false"],
+        )
+        .assert_verdict(0, "holds for 1 operation");
     }
 }
 

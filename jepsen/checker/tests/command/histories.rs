@@ -2,7 +2,8 @@
 //!
 //! The files in `tests/histories` are named `<model>_<scenario>_<verdict>.<format>`, so adding one
 //! needs no code. The verdict is `valid`, `invalid`, `unknown`, or `bad-input` for a file that must
-//! be rejected. Both the text and the JSON output must agree with the exit code.
+//! be rejected. Both the text and the JSON output must agree with the exit code. A valid
+//! history may be too short to be evidence.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -39,7 +40,8 @@ fn every_recorded_history_gets_the_verdict_in_its_name() {
             "bad-input" => 254,
             other => panic!("{other}"),
         };
-        let output = check(&[&path, "--model", model]);
+        let arguments = [&path, "--model", model, "--require-evidence=false", "--json"];
+        let output = check(&arguments[..4]);
         assert_eq!(output.status.code(), Some(code), "{path}: {output:?}");
         if code == 254 {
             let error = String::from_utf8(output.stderr).unwrap();
@@ -52,7 +54,7 @@ fn every_recorded_history_gets_the_verdict_in_its_name() {
         let output = String::from_utf8(output.stdout).unwrap();
         let last = output.lines().last().unwrap();
         assert!(last.starts_with(&format!("{expected}: ")), "{path}: {last}");
-        let json = check(&[&path, "--model", model, "--json"]);
+        let json = check(&arguments);
         assert_eq!(json.status.code(), Some(code));
         let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
         assert_eq!(json["verdict"], expected);
@@ -242,7 +244,11 @@ fn html_report_has_extra_fields_process_names_and_nemesis_events() {
         {"process":"ann","type":"ok","f":"write","value":1,"time":3,"zone":"west","tries":2}"#;
     let page = tempfile::NamedTempFile::new().unwrap();
     assert_eq!(
-        check_text(text, &format!("--model register --html {}", page.path().display())).0,
+        check_text(
+            text,
+            &format!("--model register --require-evidence=false --html {}", page.path().display())
+        )
+        .0,
         0
     );
     let html = std::fs::read_to_string(&page).unwrap();

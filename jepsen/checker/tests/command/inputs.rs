@@ -95,7 +95,12 @@ fn infinite_return_time_is_an_unknown_outcome() {
 #[test]
 fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     let history = include_str!("../histories/register_timeout-as-0-and-1_valid.jsonl");
-    let printed = assert_check(history, "register", 0, "write: 0 ok, 0 fail, 1 info");
+    let printed = assert_check(
+        history,
+        "register --require-evidence=false",
+        0,
+        "write: 0 ok, 0 fail, 1 info",
+    );
     assert!(!printed.contains("unknown field"), "{printed}");
     let setting = r#"{"client":2,"f":"read","value":2,"call":5,"return":6,"timeout":5}"#;
     assert_check(&format!("{history}{setting}"), "register", 1, "unknown field: timeout");
@@ -105,7 +110,12 @@ fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     assert!(printed.lines().last().unwrap().contains(note), "{printed}");
     let one_or_empty = "f,value,call,return,timeout\nwrite,1,1,2,1\nread,,3,4,\n";
     assert_check(one_or_empty, "register", 1, note);
-    assert_check(&only_ones.replace("timeout", "timed_out"), "register", 0, "1 info");
+    assert_check(
+        &only_ones.replace("timeout", "timed_out"),
+        "register --require-evidence=false",
+        0,
+        "1 info",
+    );
 }
 
 /// A history that is valid if `READ` is replaced with 2, and has a stale read with 1.
@@ -235,7 +245,7 @@ fn time_unit_comes_from_flag_field_name_or_magnitude() {
         ("call,return", "2024-02-29 23:59:59,2024-03-01 00:00:00", "", "2024-02-29T23:59:59.000Z"),
     ] {
         let history = format!("f,value,{columns}\nwrite,1,{times}\n");
-        assert_check(&history, &format!("register{flag}"), 0, expected);
+        assert_check(&history, &format!("register --require-evidence=false{flag}"), 0, expected);
     }
 }
 
@@ -266,7 +276,7 @@ fn pandas_and_psql_exports_are_read() {
     for (rows, model, code, part) in [
         ("write,1,10:00:00,NaT,\nread,1,10:00:01,10:00:02,", "register", 0, "1 info"),
         ("read,<NA>,1,2,<NA>\nread,nan,3,4,nan", "register", 0, "2 ok"),
-        ("write,1,5e-05,0.0003,", "register", 0, "max 250 µs"),
+        ("write,1,5e-05,0.0003,", "register --require-evidence=false", 0, "max 250 µs"),
         ("write,1,1767000000123456789,1.7670000001254568e+18,", "register", 254, "Int64"),
         ("write,1,1,2,f\nwrite,2,1,2,t\nread,,3,4,f", "register", 1, "2 ok, 0 fail, 1 info"),
         ("write,1,1,2,\nread,,3,4,\n(2 rows)", "register", 1, "2 ok"),
@@ -276,7 +286,7 @@ fn pandas_and_psql_exports_are_read() {
         ("add,1,1,2,\nadd,2,3,4,\nread,{1},5,6,", "set", 1, "3 ok"),
         // Maps are not lists, and `{}` is how Go writes an error.
         ("cas,{1 2},1,2,", "cas-register", 254, "not {1 2}"),
-        ("write,1,1,2,{}\nread,,3,4,", "register", 0, "1 info"),
+        ("write,1,1,2,{}\nread,,3,4,", "register --require-evidence=false", 0, "1 info"),
     ] {
         assert_check(&format!("f,value,call,return,error\n{rows}\n"), model, code, part);
     }
@@ -288,7 +298,12 @@ fn messages_about_outcome_columns_are_accurate() {
         format!("f,value,call,return,{column}\nwrite,1,1,2,{write}\nread,,3,4,{read}\n")
     };
     for column in ["timeout", "timed_out"] {
-        let printed = assert_check(&table(column, "True", "False"), "register", 0, "1 info");
+        let printed = assert_check(
+            &table(column, "True", "False"),
+            "register --require-evidence=false",
+            0,
+            "1 info",
+        );
         assert!(!printed.contains("unknown field"), "{printed}");
     }
     assert_check(&table("success", "0", "1"), "register", 254, "(success is false)");
@@ -303,7 +318,8 @@ fn kind_names_the_operation_unless_another_field_does() {
         r#"{"type":"put","kind":"slow","key":"a","value":1,"call":1,"return":2}"#,
         "kind,key,value,call,return\nput,a,1,1,2\n",
     ] {
-        findings::check(history, "kv").assert_verdict(0, "holds for 1 operation");
+        findings::check(history, "kv --require-evidence=false")
+            .assert_verdict(0, "holds for 1 operation");
     }
 }
 
@@ -320,7 +336,8 @@ fn first_record_may_exceed_the_detection_window() {
         format!(r#"{{"f":"write","value":"{value}","call":1,"return":2}}"#),
         format!(r#"{{:f :write :value "{value}" :call 1 :return 2}}"#),
     ] {
-        findings::check(&history, "register").assert_verdict(0, "holds for 1 operation");
+        findings::check(&history, "register --require-evidence=false")
+            .assert_verdict(0, "holds for 1 operation");
     }
 }
 
@@ -489,8 +506,8 @@ fn merging_needs_timestamps_if_real_time_matters() {
     let write = events(1, ":f :write :value 1");
     merge(&events(0, ":f :read :value 1"), &write, "register")
         .assert_verdict(254, "a: --merge needs a timestamp");
-    merge("", &write, "register").assert_verdict(0, "holds");
-    findings::check(&write, "register --merge").assert_verdict(0, "holds");
+    merge("", &write, "register --require-evidence=false").assert_verdict(0, "holds");
+    findings::check(&write, "register --merge --require-evidence=false").assert_verdict(0, "holds");
 
     let read = events(0, ":f :txn :value [[:r 1 1]]");
     let write = events(1, ":f :txn :value [[:w 1 1]]");

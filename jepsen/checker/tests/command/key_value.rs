@@ -78,8 +78,11 @@ fn only_explicit_refusals_are_checked() {
     let keyed_values = records("put [7 1]; cas [7 [1 2]] :result false").replace(":key 7", "");
     check(&keyed_values, "kv").assert_verdict(1, "false refusal on key 7");
     check(&records("cas [0 1] :result false"), "kv --initial 0").assert_verdict(1, "false refusal");
-    check(&records("delete nil; cas [0 1] :result false"), "kv --initial 0")
-        .assert_verdict(0, "holds");
+    check(
+        &records("delete nil; cas [0 1] :result false"),
+        "kv --initial 0 --require-evidence=false",
+    )
+    .assert_verdict(0, "holds");
 }
 
 #[test]
@@ -96,7 +99,8 @@ fn refused_put_if_absent_is_checked_if_a_missing_key_reads_as_the_empty_string()
     }
 
     // The key may have been loaded with its initial value.
-    check(&records(&format!("{refusal}; delete nil")), "kv --initial 0").assert_verdict(0, "holds");
+    check(&records(&format!("{refusal}; delete nil")), "kv --initial 0 --require-evidence=false")
+        .assert_verdict(0, "holds");
 }
 
 #[test]
@@ -167,7 +171,7 @@ fn many_unknown_outcomes_do_not_hide_a_wrong_version() {
     let timeouts: String = (100..140).map(|value| format!("put {value} :type :info; ")).collect();
     for (version, code, part) in [(30, 0, "holds"), (42, 1, "version mismatch")] {
         let history = records(&format!("{timeouts}put 5; get 5 :version {version}"));
-        check(&history, "versioned-kv").assert_verdict(code, part);
+        check(&history, "versioned-kv --require-evidence=false").assert_verdict(code, part);
     }
 }
 

@@ -16,7 +16,7 @@ esac; done"#;
 fn log_requests(history: &str) -> Run {
     check_files(
         &[("history", history), ("model", LOGGER)],
-        &["history", "--model-command", "sh model"],
+        &["history", "--model-command", "sh model", "--require-evidence=false"],
     )
 }
 

@@ -251,7 +251,7 @@ fn values_that_differ_only_in_their_tags_are_rejected() {
 #[test]
 fn empty_string_that_was_never_stored_means_a_missing_key() {
     for update in [r#"put "" :type :fail"#, r#"cas [1 ""] :result false"#] {
-        check(&on_one_key(&format!(r#"{update}; get ""; get nil"#)), "kv")
+        check(&on_one_key(&format!(r#"{update}; get ""; get nil"#)), "kv --require-evidence=false")
             .assert_verdict(VALID, "holds");
     }
 }

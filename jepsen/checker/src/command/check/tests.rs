@@ -44,7 +44,9 @@ impl Checker {
     /// Checks `file`. The `options` are separated by tabs.
     fn check(&mut self, file: &str, options: &str) -> Report {
         let args = self.parsed.entry(options.to_owned()).or_insert_with(|| {
-            Cli::parse_from(["check", "history"].into_iter().chain(options.split('\t'))).check
+            // The oracles judge consistency, also of histories that are too short to be evidence.
+            let command = ["check", "history", "--require-evidence=false"];
+            Cli::parse_from(command.into_iter().chain(options.split('\t'))).check
         });
         let source = HistorySource::Bytes("history".to_owned(), file.as_bytes().to_vec());
         let result = args.check_source(&source, None);
