@@ -98,11 +98,15 @@ fn may_be_malformed_event(line: &str) -> bool {
 /// Parses one chunk of a log.
 pub(crate) fn read_log_chunk(chunk: &[u8], batch: &mut Batch) -> Result<(), ParseError> {
     let logger = memmem::Finder::new(LOGGER);
-    for (position, bytes) in chunk.split(|byte| *byte == b'\n').enumerate() {
+    let mut start = 0;
+    for (position, end) in memchr::memchr_iter(b'\n', chunk).chain([chunk.len()]).enumerate() {
         let error_at_line = |reason| ParseError { line: position + 1, reason };
         batch.begin_form().map_err(error_at_line)?;
         batch.newlines = position;
-        let line = String::from_utf8_lossy(bytes.trim_suffix(b"\r"));
+        let bytes = chunk[start..end].trim_suffix(b"\r");
+        start = end + 1;
+
+        let line = str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::from);
         let after = logger.find(line.as_bytes()).map(|offset| &line[offset + LOGGER.len()..]);
         let Some(columns) = after.and_then(LogColumns::parse) else {
             if looks_like_event(&line) {
