@@ -4,7 +4,6 @@
 //! [`Dictionary`], which never shrinks. Two [`Datum`]s from one dictionary are equal exactly when
 //! their values are equal, but they do not preserve the order of values.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::collection::Map;
@@ -66,9 +65,7 @@ impl fmt::Debug for Datum {
 /// Stores the values that do not fit inline in a [`Datum`].
 #[derive(Clone, Debug, Default)]
 pub struct Dictionary {
-    indexes: BTreeMap<Value, u64>,
-    /// The indexes of strings, which most keys are. Hashing one is faster than comparing it.
-    text_indexes: Map<String, u64>,
+    indexes: Map<Value, u64>,
     values: Vec<Value>,
 }
 
@@ -85,14 +82,14 @@ impl Dictionary {
 
     fn intern(&mut self, value: &Value) -> Datum {
         let next = self.values.len() as u64;
-        let index = match value {
-            Value::Text(text) => *self.text_indexes.entry_ref(text).or_insert(next),
-            _ if let Some(index) = self.indexes.get(value) => *index,
-            _ => *self.indexes.entry(value.clone()).or_insert(next),
+        let index = match self.indexes.get(value) {
+            Some(index) => *index,
+            None => {
+                self.indexes.insert(value.clone(), next);
+                self.values.push(value.clone());
+                next
+            }
         };
-        if index == next {
-            self.values.push(value.clone());
-        }
         Datum(index << TAG_BITS | TAG_INTERNED)
     }
 

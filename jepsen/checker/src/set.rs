@@ -2,7 +2,7 @@
 //!
 //! Each read is compared with the adds that completed before it began. There is no search for a
 //! linearization, so the check is weaker than linearizability, but scales to much larger histories.
-//! It needs about one set lookup per add, and per element that a read returned.
+//! Its time is linear in the number of adds and the total size of the reads.
 //!
 //! - An element is *lost* if its add was acknowledged, but the last read began later and does not
 //!   contain it. If only earlier reads miss it, those reads are *stale*.
@@ -15,12 +15,11 @@
 //! one.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use super::{Explanation, OpError, Verdict};
-use crate::collection::sort_by_u64_key;
+use crate::collection::{Map, sort_by_u64_key};
 use crate::history::{Operation, Outcome, Value};
 use crate::linearizable::Anomaly;
 use crate::model::Action;
@@ -59,14 +58,15 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
         (None, elements.unwrap_or_else(|| vec![value]))
     })?;
 
-    let mut adds: BTreeMap<&Value, &Operation> = BTreeMap::new();
-    let mut reads: Vec<(&Operation, BTreeSet<&Value>)> = Vec::new();
+    let mut table = ElementTable::default();
+    let mut reads = Vec::new();
     for operation in operations {
         let op_error = |reason| OpError { index: operation.index, reason };
         match (operation.f.as_str(), operation.outcome) {
             ("add", _) => {
                 let element = Action::of(operation).argument().map_err(op_error)?.untagged();
-                let add = adds.entry(element).or_insert(operation);
+                let id = table.intern(element);
+                let add = table.elements[id].add.get_or_insert(operation);
                 // Of duplicate adds, keep the one most certain to have succeeded, then the
                 // earliest.
                 let priority = |add: &Operation| (Reverse(certainty(add.outcome)), add.returned);
@@ -76,7 +76,8 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
             }
             ("read", Outcome::Ok) => match operation.value.items() {
                 Some(items) => {
-                    reads.push((operation, items.into_iter().map(Value::untagged).collect()));
+                    let seen = items.into_iter().map(|item| table.intern(item.untagged()));
+                    reads.push((operation, seen.collect()));
                 }
                 None => {
                     let value = &operation.value;
@@ -91,7 +92,7 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
         }
     }
 
-    Ok(build_report(&adds, &reads))
+    Ok(build_report(&table.elements, &reads))
 }
 
 fn certainty(outcome: Outcome) -> u8 {
@@ -102,64 +103,103 @@ fn certainty(outcome: Outcome) -> u8 {
     }
 }
 
-/// A successful read and the elements that it returned.
-type SetRead<'a> = (&'a Operation, BTreeSet<&'a Value>);
+/// A value that was added or read.
+struct Element<'a> {
+    value: &'a Value,
+    add: Option<&'a Operation>,
+}
 
-fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> SetReport {
-    let with_outcome = |outcome| adds.iter().filter(move |(_, add)| add.outcome == outcome);
-    let mut acked_adds: Vec<(&Value, &Operation)> =
-        with_outcome(Outcome::Ok).map(|(element, add)| (*element, *add)).collect();
+impl Element<'_> {
+    fn outcome(&self) -> Option<Outcome> {
+        self.add.map(|add| add.outcome)
+    }
+}
+
+/// The distinct elements of a history. An element's index is its ID.
+#[derive(Default)]
+struct ElementTable<'a> {
+    elements: Vec<Element<'a>>,
+    ids: Map<&'a Value, usize>,
+}
+
+impl<'a> ElementTable<'a> {
+    fn intern(&mut self, value: &'a Value) -> usize {
+        *self.ids.entry(value).or_insert_with(|| {
+            self.elements.push(Element { value, add: None });
+            self.elements.len() - 1
+        })
+    }
+}
+
+/// A successful read and the IDs of the elements that it returned.
+type SetRead<'a> = (&'a Operation, Vec<usize>);
+
+/// Returns, for each of `count` elements, whether one of `reads` contains it.
+fn contained_in<'a>(reads: impl IntoIterator<Item = &'a SetRead<'a>>, count: usize) -> Vec<bool> {
+    let mut is_contained = vec![false; count];
+    for id in reads.into_iter().flat_map(|(_, seen)| seen) {
+        is_contained[*id] = true;
+    }
+    is_contained
+}
+
+fn build_report(elements: &[Element<'_>], reads: &[SetRead<'_>]) -> SetReport {
+    let count = elements.len();
+    let with_outcome =
+        |outcome| (0..count).filter(move |id| elements[*id].outcome() == Some(outcome));
+    let mut acked_adds: Vec<(usize, &Operation)> =
+        with_outcome(Outcome::Ok).filter_map(|id| Some((id, elements[id].add?))).collect();
     sort_by_u64_key(&mut acked_adds, |(_, add)| add.returned.unwrap_or(0));
 
     let last_read = reads.iter().max_by_key(|(read, _)| (read.invoked, read.index));
-    let (stale, lost): (Vec<_>, Vec<_>) = find_missed(&acked_adds, reads)
-        .into_iter()
-        .partition(|(element, ..)| last_read.is_some_and(|(_, seen)| seen.contains(element)));
-    let ever_read: BTreeSet<&Value> =
-        reads.iter().flat_map(|(_, seen)| seen.iter().copied()).collect();
-    let unexpected: Vec<&Value> = ever_read
-        .iter()
-        .copied()
-        .filter(|element| adds.get(element).is_none_or(|add| add.outcome == Outcome::Fail))
-        .collect();
+    let in_last_read = contained_in(last_read, count);
+    let mut missed = find_missed(&acked_adds, reads, count);
+    missed.sort_by_key(|(id, ..)| elements[*id].value);
+    let mut stale = Vec::new();
+    let mut lost = Vec::new();
+    for (id, add, read) in missed {
+        let list = if in_last_read[id] { &mut stale } else { &mut lost };
+        list.push((elements[id].value, add, read));
+    }
 
+    let was_read = contained_in(reads, count);
+    let mut unexpected: Vec<&Value> = (0..count)
+        .filter(|id| was_read[*id] && matches!(elements[*id].outcome(), None | Some(Outcome::Fail)))
+        .map(|id| elements[id].value)
+        .collect();
+    unexpected.sort_unstable();
+
+    let attempted = elements.iter().filter(|element| element.add.is_some()).count();
     let acknowledged = acked_adds.len();
-    let seen = acked_adds.iter().any(|(element, _)| ever_read.contains(element));
-    // If a read follows any add, it follows the add that completed first.
-    let has_later_read =
-        acked_adds.first().is_some_and(|(_, add)| reads.iter().any(|(read, _)| follows(read, add)));
+    let never_read = acked_adds.iter().filter(|(id, _)| !was_read[*id]).count();
     let verdict = if !lost.is_empty() || !unexpected.is_empty() {
         Verdict::Invalid { explanation: explain(&lost, &unexpected) }
     } else if let Some((element, add, read)) = stale.iter().min_by_key(|(.., read)| read.returned) {
         Verdict::Invalid { explanation: explain_stale_read(element, add, read) }
     } else if acknowledged == 0 {
         Verdict::Unknown { why: "cannot detect lost elements: no add was acknowledged".to_owned() }
-    } else if !seen && !has_later_read {
+    } else if never_read == acknowledged {
+        // No read followed an acknowledged add either, or that element would be lost.
         let why = "cannot detect lost elements: no read succeeded after an acknowledged add";
         Verdict::Unknown { why: why.to_owned() }
     } else {
-        Verdict::Valid { operations: adds.len() + reads.len(), partitions: 1 }
+        Verdict::Valid { operations: attempted + reads.len(), partitions: 1 }
     };
 
     let end = acked_adds.last().and_then(|(_, add)| add.returned);
     let last = acked_adds.partition_point(|(_, add)| add.returned < end);
     let is_final = |read: &Operation| acked_adds[last..].iter().all(|(_, add)| follows(read, add));
     let finals: Vec<_> = reads.iter().filter(|(read, _)| is_final(read)).collect();
-    let maybe_added: BTreeSet<&Value> =
-        with_outcome(Outcome::Info).map(|(element, _)| *element).collect();
-    let recovered: BTreeSet<_> =
-        finals.iter().flat_map(|(_, seen)| seen.intersection(&maybe_added)).collect();
+    let in_final_read = contained_in(finals.iter().copied(), count);
     SetReport {
-        attempted: adds.len(),
+        attempted,
         acknowledged,
-        unknown: maybe_added.len(),
+        unknown: with_outcome(Outcome::Info).count(),
         final_reads: finals.len(),
         lost: lost.len(),
         unexpected: unexpected.len(),
-        never_read: with_outcome(Outcome::Ok)
-            .filter(|(element, _)| !ever_read.contains(*element))
-            .count(),
-        recovered: recovered.len(),
+        never_read,
+        recovered: with_outcome(Outcome::Info).filter(|id| in_final_read[*id]).count(),
         verdict,
     }
 }
@@ -173,22 +213,28 @@ fn follows(read: &Operation, add: &Operation) -> bool {
 /// Returns each missed element, with its add and the first read that missed it. `acked_adds` must
 /// be sorted by return time, so that each read is compared with only a prefix.
 fn find_missed<'a>(
-    acked_adds: &[(&'a Value, &'a Operation)],
-    reads: &'a [SetRead<'a>],
-) -> Vec<(&'a Value, &'a Operation, &'a Operation)> {
+    acked_adds: &[(usize, &'a Operation)],
+    reads: &[SetRead<'a>],
+    element_count: usize,
+) -> Vec<(usize, &'a Operation, &'a Operation)> {
     let mut later = acked_adds.iter().copied().peekable();
     // An element is not looked up again once it was missed, so empty reads cost nothing.
     let mut expected = Vec::new();
-    let mut missed = BTreeMap::new();
-    for (read, seen) in reads {
+    let mut missed = Vec::new();
+    let mut last_seen_by = vec![None; element_count];
+    for (number, (read, seen)) in reads.iter().enumerate() {
         while let Some(add) = later.next_if(|(_, add)| add.returned <= Some(read.invoked)) {
             expected.push(add);
         }
+        for id in seen {
+            last_seen_by[*id] = Some(number);
+        }
+
         let absent = expected
-            .extract_if(.., |(element, add)| !seen.contains(*element) && follows(read, add));
-        missed.extend(absent.map(|(element, add)| (element, (element, add, *read))));
+            .extract_if(.., |(id, add)| last_seen_by[*id] != Some(number) && follows(read, add));
+        missed.extend(absent.map(|(id, add)| (id, add, *read)));
     }
-    missed.into_values().collect()
+    missed
 }
 
 fn explain_stale_read(element: &Value, add: &Operation, read: &Operation) -> Explanation {

@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 /// An EDN value.
 #[derive(Clone, Debug, Default)]
@@ -71,8 +72,31 @@ impl Ord for Float {
 }
 
 impl PartialEq for Value {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
+        match other {
+            // Most comparisons are with nil.
+            Value::Nil => matches!(self, Value::Nil),
+            _ => self.cmp(other) == Ordering::Equal,
+        }
+    }
+}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.type_rank().hash(hasher);
+        match self {
+            Value::Nil => {}
+            Value::Bool(flag) => flag.hash(hasher),
+            Value::Int(number) => number.hash(hasher),
+            Value::Float(Float(number)) => number.to_bits().hash(hasher),
+            Value::Char(ch) => ch.hash(hasher),
+            Value::Text(text) | Value::Keyword(text) | Value::Symbol(text) => text.hash(hasher),
+            Value::List(items) | Value::Vector(items) => items.hash(hasher),
+            Value::Set(items) => items.hash(hasher),
+            Value::Map(entries) => entries.hash(hasher),
+            Value::Tagged(tag, inner) => (tag, inner).hash(hasher),
+        }
     }
 }
 
@@ -296,6 +320,10 @@ fn write_map(out: &mut fmt::Formatter<'_>, entries: &BTreeMap<Value, Value>) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::hash::BuildHasher;
+
+    use rustc_hash::FxBuildHasher;
+
     use super::*;
 
     #[test]
@@ -304,6 +332,7 @@ mod tests {
         let list = Value::List(items(2));
         let vector = Value::Vector(items(2));
         assert_eq!(list, vector);
+        assert_eq!(FxBuildHasher.hash_one(&list), FxBuildHasher.hash_one(&vector));
         assert_eq!(BTreeSet::from([list.clone(), vector.clone()]).len(), 1);
         assert!(list < Value::Vector(items(3)) && vector < Value::List(items(3)));
         assert_ne!(list, Value::Set(items(2).into_iter().collect()));
