@@ -30,10 +30,10 @@ pub use events::event::{Details, Event, EventType, Process};
 pub(crate) use events::hints::InputHints;
 pub use events::process_names::ProcessNames;
 #[cfg(feature = "cli")]
-pub(crate) use events::records::{FieldKind, matches_name};
-#[cfg(feature = "cli")]
 pub(crate) use events::timestamp::UNIX_SECONDS;
 pub use events::value;
+#[cfg(feature = "cli")]
+pub(crate) use events::{record_fields::matches_name, records::FieldKind};
 pub use file::{Format, History, InputError, Operations, Skipped};
 pub use formats::{edn, elle, jepsen, jsonl};
 #[cfg(feature = "cli")]

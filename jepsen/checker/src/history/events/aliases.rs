@@ -6,7 +6,8 @@
 use smol_str::SmolStr;
 
 use super::parsed_event::Fields;
-use super::records::{CLIENT_FIELDS, ERROR_FIELDS, OUTCOME_FIELDS, field_index, matches_name};
+use super::record_fields::{field_index, matches_name};
+use super::records::{CLIENT_FIELDS, ERROR_FIELDS, OUTCOME_FIELDS};
 use crate::history::{EventType, Value};
 
 const FUNCTION_FIELDS: [&str; 4] = ["f", "op", "operation", "kind"];

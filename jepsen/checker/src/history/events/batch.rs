@@ -192,7 +192,11 @@ impl Batch {
     }
 
     /// Appends the operations that the [`RecordConverter`] buffered until the end of the input.
-    pub(crate) fn finish_records(&mut self) -> Result<(), ParseError> {
+    /// Calls `on_operation` after each, which may consume the events so far.
+    pub(crate) fn finish_records(
+        &mut self,
+        mut on_operation: impl FnMut(&mut Self) -> Result<(), ParseError>,
+    ) -> Result<(), ParseError> {
         let Some(converter) = self.records.take() else { return Ok(()) };
         self.hints = converter.hints();
         let records = converter.finish()?;
@@ -201,10 +205,10 @@ impl Batch {
             self.time_field = TimeField::Nowhere;
             self.hints.has_records = true;
         }
-        self.events.reserve_exact(2 * records.len());
         for record in into_shrinking_iter(records) {
             let line = record.line;
             self.push_operation(record).map_err(|reason| ParseError { line, reason })?;
+            on_operation(self)?;
         }
         Ok(())
     }
@@ -334,14 +338,14 @@ impl Batch {
         self.lines.shift(events, newlines);
     }
 
-    /// Resets the batch for reuse, keeping its largest allocations.
+    /// Resets the batch for reuse, keeping its settings and its largest allocations.
     pub(crate) fn clear(&mut self) {
         let mut events = take(&mut self.events);
         let mut unindexed = take(&mut self.unindexed);
         events.clear();
         unindexed.clear();
         let time_field = take(&mut self.time_field);
-        *self = Self { events, unindexed, time_field, ..Self::default() };
+        *self = Self { events, unindexed, time_field, hints: self.hints, ..Self::default() };
     }
 }
 

@@ -18,6 +18,7 @@ pub(super) mod parse_error;
 pub(super) mod parsed_event;
 mod plain_json;
 pub(super) mod process_names;
+pub(super) mod record_fields;
 pub(super) mod records;
 pub(super) mod skipped;
 pub(super) mod timestamp;

@@ -16,7 +16,7 @@
 //! - Records with start and end times may appear in any order. Those with equal times keep their
 //!   order, and a missing return time counts as the call time.
 //!
-//! These files are parsed sequentially. They cannot be followed, because an operation in flight has
+//! These files are parsed on one thread. They cannot be followed, because an operation in flight has
 //! no record yet.
 
 use smol_str::{SmolStr, StrExt};
@@ -26,6 +26,7 @@ use super::hints::InputHints;
 use super::parse_error::ParseError;
 use super::parsed_event::{self, Fields, ParsedEvent};
 use super::process_names::RawProcess;
+use super::record_fields::{RecordFields, field_index, matches_name};
 use super::timestamp::{RawTimestamp, TIME_FIELD, is_infinite, numeric_value};
 use super::{aliases, clients};
 use crate::history::{Details, Event, EventType, Process, Value};
@@ -232,7 +233,7 @@ struct RawRecord {
     sequence: u64,
     /// The client, unless the record is anonymous.
     raw_process: Option<RawProcess>,
-    fields: Fields,
+    fields: RecordFields,
 }
 
 /// One operation, with both its invocation and completion.
@@ -277,9 +278,11 @@ impl RecordConverter {
     pub(crate) fn push(
         &mut self,
         line: usize,
-        mut fields: Fields,
+        fields: Fields,
     ) -> Result<Option<ParsedEvent>, String> {
-        let raw_process = take_non_nil(&mut fields, &CLIENT_FIELDS)
+        let mut fields = RecordFields::new(fields);
+        let raw_process = fields
+            .take(&CLIENT_FIELDS)
             .map(|raw_process| RawProcess::from_name(&raw_process.as_name()));
         if raw_process == Some(RawProcess::Resolved(Process::Nemesis)) {
             return self.push_nemesis(line, fields);
@@ -298,7 +301,7 @@ impl RecordConverter {
         self.has_clients |= raw_process.is_some();
         let record = RawRecord { line, sequence: self.count, raw_process, fields };
         self.count += 1;
-        let timeout = get_field(&record.fields, &["timeout"]);
+        let timeout = record.fields.get(&["timeout"]);
         if timeout.is_some_and(|timeout| self.timeouts.observe(timeout)) {
             self.deferred.push(record);
         } else {
@@ -353,26 +356,26 @@ impl RecordConverter {
                 return Err("the record has type ok, but no return time".to_owned());
             }
             Some(outcome) => outcome,
-            None if returned.is_none() || get_field(&fields, &["error"]).is_some_and(is_error) => {
+            None if returned.is_none() || fields.get(&["error"]).is_some_and(is_error) => {
                 EventType::Info
             }
             None => EventType::Ok,
         };
 
         if self.layout == RecordLayout::CompletionsOnly {
-            take_non_nil(&mut fields, &FUNCTION_FIELDS);
-            fields.push(("f".into(), Value::from("txn")));
+            fields.take(&FUNCTION_FIELDS);
+            fields.push("f", Value::from("txn"));
         }
         // `kind` is only a fallback, because a record with `f` may use it for something else.
-        if get_field(&fields, &FUNCTION_FIELDS).is_none()
-            && let Some(kind) = take_non_nil(&mut fields, &["kind"])
+        if fields.get(&FUNCTION_FIELDS).is_none()
+            && let Some(kind) = fields.take(&["kind"])
         {
-            fields.push(("f".into(), kind));
+            fields.push("f", kind);
         }
-        let input = remove_field(&mut fields, &["input"]);
-        let output = remove_field(&mut fields, &OUTPUT_FIELDS);
+        let input = fields.remove(&["input"]);
+        let output = fields.remove(&OUTPUT_FIELDS);
         // The rules below apply to the function names of the built-in models.
-        let f = match get_field(&fields, &FUNCTION_FIELDS) {
+        let f = match fields.get(&FUNCTION_FIELDS) {
             Some(f) if self.results == Results::Interpreted => {
                 f.as_name().to_ascii_lowercase_smolstr()
             }
@@ -418,7 +421,7 @@ impl RecordConverter {
     fn push_nemesis(
         &mut self,
         line: usize,
-        mut fields: Fields,
+        mut fields: RecordFields,
     ) -> Result<Option<ParsedEvent>, String> {
         take_outcome(&mut fields)?;
         let invoked = match self.layout {
@@ -446,7 +449,7 @@ impl RecordConverter {
         Ok(None)
     }
 
-    fn convert_alternating(&mut self, mut fields: Fields) -> Result<ParsedEvent, String> {
+    fn convert_alternating(&mut self, mut fields: RecordFields) -> Result<ParsedEvent, String> {
         let kind = take_outcome(&mut fields)?.ok_or("the event has no type")?;
         let is_invocation = kind == EventType::Invoke;
         if std::mem::replace(&mut self.awaits_completion, is_invocation) == is_invocation {
@@ -527,19 +530,22 @@ pub(crate) fn event_from_row(mut fields: Fields) -> Result<ParsedEvent, String> 
         let Some(index) = fields.iter().position(|(name, _)| *name == alias) else { continue };
         let (_, contents) = fields.remove(index);
         if let Some(standard) = standard {
-            remove_field(&mut fields, &[standard]);
+            if let Some(index) = field_index(&fields, &[standard]) {
+                fields.remove(index);
+            }
             fields.push((standard.into(), contents));
         }
     }
 
+    let mut fields = RecordFields::new(fields);
     let kind = take_outcome(&mut fields)?.ok_or(
         "the row has no type (invoke, ok, fail or info). If it is a whole operation, name its \
          timestamp columns `call` and `return`",
     )?;
-    let process = take_non_nil(&mut fields, &CLIENT_FIELDS)
+    let process = fields
+        .take(&CLIENT_FIELDS)
         .ok_or_else(|| format!("the row has no process: {}", parsed_event::NO_PROCESS_HINT))?;
-    let is_read =
-        get_field(&fields, &FUNCTION_FIELDS).is_some_and(|f| parsed_event::is_read(&f.to_name()));
+    let is_read = fields.get(&FUNCTION_FIELDS).is_some_and(|f| parsed_event::is_read(&f.to_name()));
     if is_read && kind == EventType::Ok {
         check_read_result(&fields, None)?;
     }
@@ -550,24 +556,23 @@ pub(crate) fn event_from_row(mut fields: Fields) -> Result<ParsedEvent, String> 
 fn build_event(
     raw_process: RawProcess,
     kind: EventType,
-    mut fields: Fields,
+    mut fields: RecordFields,
     has_value: bool,
 ) -> Result<ParsedEvent, String> {
     let mut take_name =
-        |names: &[&str]| take_non_nil(&mut fields, names).map(|name| SmolStr::new(name.as_name()));
+        |names: &[&str]| fields.take(names).map(|name| SmolStr::new(name.as_name()));
     let f: Option<SmolStr> = take_name(&FUNCTION_FIELDS);
     let node = take_name(&["node"]);
     let request = take_name(&["request"]);
-    let error =
-        take_non_nil(&mut fields, &["error"]).filter(is_error).map(|error| error.to_name().into());
-    let log_index = match take_non_nil(&mut fields, &["logindex"]) {
+    let error = fields.take(&["error"]).filter(is_error).map(|error| error.to_name().into());
+    let log_index = match fields.take(&["logindex"]) {
         Some(Value::Int(number)) if number >= 0 => Some(number.unsigned_abs()),
         Some(other) => return Err(format!("log-index {other} is not a non-negative integer")),
         None => None,
     };
-    take_non_nil(&mut fields, &["index"]);
-    let key = take_non_nil(&mut fields, &["key"]);
-    let value = remove_field(&mut fields, &["value"]);
+    fields.take(&["index"]);
+    let key = fields.take(&["key"]);
+    let value = fields.remove(&["value"]);
 
     let f = f.or_else(|| parsed_event::infer_function(kind, value.as_ref()?));
     let f = f.ok_or("the record has no `f` (the operation name, such as read or write)")?;
@@ -582,24 +587,23 @@ fn build_event(
         return Err(format!("the record has no value, and `{name}` would be ignored: {reason}"));
     }
 
-    // The fields that remain are kept for every record.
-    fields.shrink_to_fit();
+    let unknown = fields.into_remaining();
     let details = Details { node, request, error }.boxed();
     let event = Event::new(Process::Nemesis, kind, &f, value.unwrap_or_default());
     let event = Event { log_index, details, ..event };
-    Ok(ParsedEvent { raw_process, event, index: None, key, negative_time: None, unknown: fields })
+    Ok(ParsedEvent { raw_process, event, index: None, key, negative_time: None, unknown })
 }
 
 /// Removes and interprets the outcome fields. Fails if they are ambiguous or contradictory.
-fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
-    let has_function = get_field(fields, &FUNCTION_FIELDS).is_some();
+fn take_outcome(fields: &mut RecordFields) -> Result<Option<EventType>, String> {
+    let has_function = fields.get(&FUNCTION_FIELDS).is_some();
     let mut outcome = None;
     for name in OUTCOME_FIELDS {
-        let Some(value) = take_non_nil(fields, &[name]) else { continue };
+        let Some(value) = fields.take(&[name]) else { continue };
         match EventType::from_name(&value.to_name().to_ascii_lowercase()) {
             Some(kind) if outcome.is_none_or(|outcome| outcome == kind) => outcome = Some(kind),
             Some(_) => return Err(format!("{name} {value} contradicts the type of the record")),
-            None if name == "type" && !has_function => fields.push(("f".into(), value)),
+            None if name == "type" && !has_function => fields.push("f", value),
             None => {
                 return Err(format!(
                     "{name} {value} is not one of ok, fail, info: use fail if the operation had no \
@@ -609,25 +613,17 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
         }
     }
 
-    let has_error = get_field(fields, &["error"]).is_some_and(is_error);
+    let has_error = fields.get(&["error"]).is_some_and(is_error);
 
-    let suggests_failure = |(name, flag): &(&str, bool)| {
-        get_field(fields, &[name]).and_then(parse_flag) == Some(*flag)
-    };
-    if outcome.map_or(!has_error, |outcome| outcome == EventType::Ok)
-        && let Some((name, flag)) = FAILURE_FLAGS.into_iter().find(suggests_failure)
-    {
-        return Err(format!("ambiguous outcome ({name} is {flag}): {OUTCOME_ADVICE}"));
+    if fields.get(&FAILURE_FLAGS.map(|(name, _)| name)).is_some() {
+        remove_failure_flags(
+            fields,
+            outcome.map_or(!has_error, |outcome| outcome == EventType::Ok),
+        )?;
     }
 
-    // These flags agree with the outcome, so do not report them as skipped.
-    fields.retain(|(name, value)| {
-        parse_flag(value).is_none()
-            || !FAILURE_FLAGS.iter().any(|(flag, _)| matches_name(name, flag))
-    });
-
-    let name = if get_field(fields, &["ok"]).is_some() { "ok" } else { "success" };
-    match take_non_nil(fields, &[name]) {
+    let name = if fields.get(&["ok"]).is_some() { "ok" } else { "success" };
+    match fields.take(&[name]) {
         Some(ok) if parse_flag(&ok) != Some(true) && outcome.is_none() && !has_error => {
             Err(format!("ambiguous outcome ({name} is {ok}): {OUTCOME_ADVICE}"))
         }
@@ -635,9 +631,25 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     }
 }
 
+/// Removes the [`FAILURE_FLAGS`], so that they are not reported as skipped. Fails if one of them
+/// contradicts that the operation `succeeded`.
+fn remove_failure_flags(fields: &mut RecordFields, succeeded: bool) -> Result<(), String> {
+    let suggests_failure =
+        |(name, flag): &(&str, bool)| fields.get(&[name]).and_then(parse_flag) == Some(*flag);
+    if succeeded && let Some((name, flag)) = FAILURE_FLAGS.into_iter().find(suggests_failure) {
+        return Err(format!("ambiguous outcome ({name} is {flag}): {OUTCOME_ADVICE}"));
+    }
+
+    fields.retain(|(name, value)| {
+        parse_flag(value).is_none()
+            || !FAILURE_FLAGS.iter().any(|(flag, _)| matches_name(name, flag))
+    });
+    Ok(())
+}
+
 /// Removes the return time from the field `end_field`. Fails if it appears under another name.
-fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Value, String> {
-    let returned = take_non_nil(fields, &[end_field]);
+fn take_return_time(fields: &mut RecordFields, end_field: &str) -> Result<Value, String> {
+    let returned = fields.take(&[end_field]);
     let is_end = |(name, value): &&(SmolStr, Value)| {
         INTERVAL_FIELDS.iter().any(|(_, end_field)| matches_name(name, end_field))
             && numeric_value(value).is_some()
@@ -676,49 +688,50 @@ fn parse_return_time(
 }
 
 /// Merges the various error and timeout fields into a single `"error"` field.
-fn normalize_error(fields: &mut Fields, timed_out: bool) {
+fn normalize_error(fields: &mut RecordFields, timed_out: bool) {
     let mut error = None;
     for name in ERROR_FIELDS {
-        if let Some(found) = remove_field(fields, &[name]).filter(is_error) {
+        if let Some(found) = fields.remove(&[name]).filter(is_error) {
             error.get_or_insert(found);
         }
     }
     // Unlike `timeout`, a field named `timed_out` cannot be a setting.
     let timeout = if timed_out {
-        remove_field(fields, &["timeout"])
-    } else if get_field(fields, &["timedout"]).and_then(parse_flag) == Some(true) {
-        remove_field(fields, &["timedout"])
+        fields.remove(&["timeout"])
+    } else if fields.get(&["timedout"]).and_then(parse_flag) == Some(true) {
+        fields.remove(&["timedout"])
     } else {
         None
     };
     // A false flag was interpreted too, so do not report it as an unknown field.
     for name in ["timeout", "timedout"] {
-        if get_field(fields, &[name]).and_then(parse_flag) == Some(false) {
-            remove_field(fields, &[name]);
+        if fields.get(&[name]).and_then(parse_flag) == Some(false) {
+            fields.remove(&[name]);
         }
     }
     let timeout = timeout.map(|_| Value::from("timeout"));
-    fields.extend(error.or(timeout).map(|error| ("error".into(), error)));
+    if let Some(error) = error.or(timeout) {
+        fields.push("error", error);
+    }
 }
 
 /// Interprets a result such as `"ok"` or `false` as an outcome instead of a value.
 fn interpret_ack(
     f: &str,
-    fields: &Fields,
+    fields: &RecordFields,
     outcome: EventType,
     output: Option<Value>,
 ) -> Result<(EventType, Option<Value>), String> {
     // A result that echoes the argument is data, because a register may store "ok" or false.
     if !ACK_ONLY_FUNCTIONS.contains(&f)
         || outcome != EventType::Ok
-        || get_field(fields, &["value"]) == output.as_ref()
+        || fields.get(&["value"]) == output.as_ref()
     {
         return Ok((outcome, output));
     }
 
-    let is_conditional = || {
-        f == "cas" || get_field(fields, &["version"]).is_some_and(|version| *version != Value::Nil)
-    };
+    let is_conditional =
+        || f == "cas" || fields.get(&["version"]).is_some_and(|version| *version != Value::Nil);
     match &output {
         // A refusal is a result for the model to check. Some stores send an error with it, but
         // then the outcome is only `ok` if the record says so.
@@ -735,14 +748,14 @@ fn interpret_ack(
 }
 
 /// Rejects a read whose fields disagree on its result, or whose result may be in an ignored field.
-fn check_read_result(fields: &Fields, output: Option<&Value>) -> Result<(), String> {
+fn check_read_result(fields: &RecordFields, output: Option<&Value>) -> Result<(), String> {
     let is_reply = |(name, value): &&(SmolStr, Value)| {
         let is_named = parsed_event::is_value_alias(name)
             || AMBIGUOUS_RESULT_FIELDS.iter().any(|reply| matches_name(name, reply));
         is_named && *value != Value::Nil
     };
 
-    match (get_field(fields, &["value"]).unwrap_or(&Value::Nil), output) {
+    match (fields.get(&["value"]).unwrap_or(&Value::Nil), output) {
         (Value::Nil, None | Some(Value::Nil)) => match fields.iter().find(is_reply) {
             Some((name, _)) => Err(format!(
                 "the record has no value, and `{name}` would be ignored: rename it to value if \
@@ -785,46 +798,10 @@ fn event_type(fields: &Fields) -> Option<EventType> {
     EventType::from_name(&get_field(fields, &["type"])?.to_name())
 }
 
-fn take_time(fields: &mut Fields, name: &str) -> Result<Option<RawTimestamp>, String> {
-    RawTimestamp::parse(name, &take_non_nil(fields, &[name]).unwrap_or_default())
-}
-
-/// Compares a field name with the normalized name `wanted`, ignoring case, `_` and `-`.
-#[inline]
-pub(crate) fn matches_name(name: &str, wanted: &str) -> bool {
-    // Each record needs hundreds of comparisons, and the first letter decides nearly all of them.
-    if let (Some(first @ b'a'..=b'z'), Some(expected)) =
-        (name.bytes().next(), wanted.bytes().next())
-        && first != expected
-    {
-        return false;
-    }
-    name == wanted || normalizes_to(name, wanted)
-}
-
-#[inline(never)]
-fn normalizes_to(name: &str, wanted: &str) -> bool {
-    let bytes = name.bytes().filter(|byte| !matches!(byte, b'_' | b'-'));
-    bytes.map(|byte| byte.to_ascii_lowercase()).eq(wanted.bytes())
-}
-
-/// Returns the index of the field that matches the earliest entry of `names`.
-#[inline]
-pub(super) fn field_index(fields: &Fields, names: &[&str]) -> Option<usize> {
-    names.iter().find_map(|wanted| fields.iter().position(|(name, _)| matches_name(name, wanted)))
+fn take_time(fields: &mut RecordFields, name: &str) -> Result<Option<RawTimestamp>, String> {
+    RawTimestamp::parse(name, &fields.take(&[name]).unwrap_or_default())
 }
 
 fn get_field<'a>(fields: &'a Fields, names: &[&str]) -> Option<&'a Value> {
     Some(&fields[field_index(fields, names)?].1)
-}
-
-#[inline]
-fn remove_field(fields: &mut Fields, names: &[&str]) -> Option<Value> {
-    Some(fields.remove(field_index(fields, names)?).1)
-}
-
-/// Removes a field, treating nil as absent.
-#[inline]
-fn take_non_nil(fields: &mut Fields, names: &[&str]) -> Option<Value> {
-    remove_field(fields, names).filter(|value| *value != Value::Nil)
 }

@@ -74,7 +74,7 @@ impl ChunkMerger {
         let non_client_events = self.resolve_names(batch);
         self.resolve_keys(batch)?;
         self.normalize_time_unit(batch)?;
-        // The other hints come from records, and a file of records is always a single batch.
+        // The other hints come from records, and every batch of their file has them.
         self.hints = InputHints { in_seconds: self.in_seconds == Some(true), ..batch.hints };
         self.shift_negative_times(batch)?;
         Self::check_timestamps_present(batch, &non_client_events)?;

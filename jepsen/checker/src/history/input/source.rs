@@ -30,7 +30,7 @@ use crate::history::events::records::{RecordConverter, RecordLayout, Results};
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::formats::table;
 use crate::history::pairing::{Clock, OperationCollector};
-use crate::history::{Process, Skipped};
+use crate::history::{Event, Process, Skipped};
 
 /// The number of bytes used to detect the format, unless the first record needs more. A log can be
 /// long before its first event.
@@ -226,7 +226,7 @@ impl<'a> DetectedInput<'a> {
 
     fn read_history(&self, config: ParallelConfig) -> Result<History, InputError> {
         let mut merged = Batch::default();
-        let parallel_result = self.parse_parallel(config, |batch, estimated_chunks| {
+        let chunked_result = self.parse_in_chunks(config, |batch, estimated_chunks| {
             // Chunks are similar, so estimate the total number of events from the first.
             if merged.events.is_empty() {
                 merged.events.reserve(estimated_chunks.saturating_mul(batch.events.len()));
@@ -237,7 +237,7 @@ impl<'a> DetectedInput<'a> {
             merged.skipped.add(batch.skipped);
             true
         });
-        let merger = match parallel_result {
+        let merger = match chunked_result {
             Some(merger) => merger,
             None => {
                 let merger;
@@ -269,7 +269,7 @@ impl<'a> DetectedInput<'a> {
         let mut collector = None;
         let mut lines = LineMap::default();
         let mut skipped = Skipped::default();
-        let parallel_result = self.parse_parallel(config, |batch, estimated_chunks| {
+        let chunked_result = self.parse_in_chunks(config, |batch, estimated_chunks| {
             let collector = collector.get_or_insert_with(|| {
                 // If a later event contradicts this clock, we fall back to the sequential parse.
                 let mut collector = OperationCollector::new(Clock::of(&batch.events));
@@ -281,7 +281,7 @@ impl<'a> DetectedInput<'a> {
             batch.events.drain(..).all(|event| collector.push(event).is_ok())
         });
 
-        match (collector, parallel_result) {
+        match (collector, chunked_result) {
             (Some(collector), Some(merger)) => {
                 skipped.nemesis_events = collector.nemesis_events;
                 let (clock, operations) = collector.finish();
@@ -304,23 +304,27 @@ impl<'a> DetectedInput<'a> {
         }
     }
 
-    /// Parses in parallel, passing each batch and the estimated number of chunks to `sink`. Returns
-    /// `None` if that fails or is not worthwhile.
-    fn parse_parallel(
+    /// Parses in chunks, in parallel if possible. Passes each batch and the estimated number of
+    /// chunks to `sink`. Returns `None` if that fails or is not worthwhile.
+    fn parse_in_chunks(
         &self,
         config: ParallelConfig,
         mut sink: impl FnMut(&mut Batch, usize) -> bool,
     ) -> Option<ChunkMerger> {
-        if !should_parallelize(self.bytes, config)
-            || self.layout.is_some()
-            || self.syntax == Syntax::Table
-        {
+        if !should_parallelize(self.bytes, config) {
+            return None;
+        }
+        let is_in_time = || self.deadline.is_none_or(|end| Instant::now() < end);
+        if let Some(RecordLayout::Intervals(..) | RecordLayout::CompletionsOnly) = self.layout {
+            return self.parse_records(config, |batch| is_in_time() && sink(batch, 1));
+        }
+        if self.layout.is_some() || self.syntax == Syntax::Table {
             return None;
         }
 
         let mut sink = |batch: &mut Batch| {
             let estimated_chunks = self.bytes.div_ceil(batch.bytes.max(1));
-            self.deadline.is_none_or(|end| Instant::now() < end) && sink(batch, estimated_chunks)
+            is_in_time() && sink(batch, estimated_chunks)
         };
         let text: Box<dyn Read + Send> = match self.contents {
             Contents::Decoded(text) => Box::new(text),
@@ -331,21 +335,40 @@ impl<'a> DetectedInput<'a> {
         parallel::read(text, self.closing, splitter, parser, config, self.time_field, &mut sink)
     }
 
+    /// Parses and sorts all records, and passes their events to `sink` in batches, so that the
+    /// events are never in memory at once.
+    fn parse_records(
+        &self,
+        config: ParallelConfig,
+        mut sink: impl FnMut(&mut Batch) -> bool,
+    ) -> Option<ChunkMerger> {
+        let mut batch = self.new_batch();
+        (self.syntax.parser())(&self.text().ok()?, ChunkPosition::Whole, &mut batch).ok()?;
+        // Each record knows its line in the whole input.
+        batch.newlines = 0;
+
+        let mut merger = ChunkMerger::default();
+        let mut flush = |batch: &mut Batch| {
+            merger.merge(batch)?;
+            sink(batch).ok_or_else(|| ParseError { line: 0, reason: "abandoned".to_owned() })?;
+            batch.clear();
+            Ok(())
+        };
+        let batch_len = config.chunk_bytes / size_of::<Event>();
+        batch
+            .finish_records(
+                |batch| if batch.position() < batch_len { Ok(()) } else { flush(batch) },
+            )
+            .ok()?;
+        flush(&mut batch).ok()?;
+        Some(merger)
+    }
+
     /// Parses the input as a single chunk, and reports the first error.
     fn parse_sequential(&self) -> Result<(Batch, ChunkMerger), InputError> {
-        let text = match self.contents {
-            Contents::Decoded(text) => Cow::Borrowed(text),
-            Contents::Encoded(origin) => {
-                let text = origin.open().and_then(|input| decode::read_to_end(input, self.bytes));
-                Cow::Owned(text.map_err(|error| self.error(0, &error.to_string()))?)
-            }
-        };
-
-        let mut batch = Batch::new(self.time_field);
+        let text = self.text().map_err(|error| self.error(0, &error.to_string()))?;
+        let mut batch = self.new_batch();
         let mut merger = ChunkMerger::default();
-        batch.deadline = self.deadline;
-        batch.records =
-            self.layout.map(|layout| Box::new(RecordConverter::new(layout, self.results)));
         let parsed = (self.syntax.parser())(&text, ChunkPosition::Whole, &mut batch);
 
         // EDN is the fallback, so a table with an unrecognized header ends up in its parser.
@@ -363,7 +386,7 @@ impl<'a> DetectedInput<'a> {
         }
 
         drop(text);
-        let parsed = parsed.and_then(|()| batch.finish_records());
+        let parsed = parsed.and_then(|()| batch.finish_records(|_| Ok(())));
 
         // A merge error concerns an event before the syntax error, so it takes precedence.
         merger
@@ -372,6 +395,22 @@ impl<'a> DetectedInput<'a> {
             .and_then(|()| merger.finish())
             .map_err(|ParseError { line, reason }| self.error(line, &reason))?;
         Ok((batch, merger))
+    }
+
+    fn text(&self) -> io::Result<Cow<'a, [u8]>> {
+        Ok(match self.contents {
+            Contents::Decoded(text) => text.into(),
+            Contents::Encoded(origin) => decode::read_to_end(origin.open()?, self.bytes)?.into(),
+        })
+    }
+
+    /// Creates a batch for the whole input.
+    fn new_batch(&self) -> Batch {
+        let mut batch = Batch::new(self.time_field);
+        batch.deadline = self.deadline;
+        batch.records =
+            self.layout.map(|layout| Box::new(RecordConverter::new(layout, self.results)));
+        batch
     }
 
     fn error(&self, line: usize, reason: &str) -> InputError {

@@ -25,7 +25,6 @@ use rustc_hash::FxBuildHasher;
 use smol_str::SmolStr;
 
 use super::{Details, Event, EventType, Process, Value};
-use crate::collection::into_shrinking_iter;
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -389,7 +388,7 @@ pub fn pair(events: &[Event]) -> Result<(Clock, Vec<Operation>), PairingError> {
 
 /// Like [`pair`], but consumes the events instead of cloning them.
 pub fn pair_owned(events: Vec<Event>) -> Result<(Clock, Vec<Operation>), PairingError> {
-    collect_operations(Clock::of(&events), events.len(), into_shrinking_iter(events))
+    collect_operations(Clock::of(&events), events.len(), events.into_iter())
 }
 
 fn collect_operations(

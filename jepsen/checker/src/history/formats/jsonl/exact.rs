@@ -18,7 +18,7 @@ use crate::history::events::parsed_event::Fields;
 const DEPTH_MAX: usize = 128;
 
 /// Few records have more fields than this.
-const USUAL_FIELDS: usize = 8;
+pub(super) const USUAL_FIELDS: usize = 8;
 
 /// Converts `json`, whose syntax the caller has checked.
 pub(crate) fn parse(json: &str) -> Result<Value, String> {
@@ -35,7 +35,11 @@ pub(super) fn fields(json: &str) -> Result<Fields, String> {
     while !reader.take_if(b'}') {
         fields.push((reader.string()?.into(), reader.value(DEPTH_MAX - 1)?));
     }
+    sort_fields(fields)
+}
 
+/// Sorts `fields` by name. Fails if a name occurs twice.
+pub(super) fn sort_fields(mut fields: Fields) -> Result<Fields, String> {
     fields.sort_unstable_by(|(one, _), (other, _)| one.bytes().cmp(other.bytes()));
     match fields.array_windows().find(|[(one, _), (other, _)]| one == other) {
         Some([(name, _), _]) => Err(format!("duplicate object key {}", Value::from(&**name))),

@@ -271,14 +271,50 @@ impl Visitor<'_> for ProcessVisitor {
     }
 }
 
+/// A larger record is measured before its values are built.
+const SMALL_RECORD_BYTES: usize = 1 << 16;
+
 /// Parses the record at the start of `text`, and returns its fields and byte length. Returns `None`
 /// to request the slow path.
 pub(super) fn try_parse_record(text: &str) -> Option<(parsed_event::Fields, usize)> {
+    let start = &text[..text.floor_char_boundary(SMALL_RECORD_BYTES)];
+    let mut records = serde_json::Deserializer::from_str(start).into_iter();
+    if let Some(Ok(PlainRecord(fields))) = records.next() {
+        return Some((exact::sort_fields(fields).ok()?, records.byte_offset()));
+    }
+
     let text = &text[..text.floor_char_boundary(EVENT_BYTES_MAX)];
     let mut objects = serde_json::Deserializer::from_str(text).into_iter();
     let IgnoredAny = objects.next()?.ok()?;
     let end = objects.byte_offset();
     Some((exact::fields(&text[..end]).ok()?, end))
+}
+
+/// A record without decimals, which `serde_json` might round.
+struct PlainRecord(parsed_event::Fields);
+
+impl<'de> Deserialize<'de> for PlainRecord {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        json.deserialize_map(PlainRecord(Vec::with_capacity(exact::USUAL_FIELDS)))
+    }
+}
+
+impl<'de> Visitor<'de> for PlainRecord {
+    type Value = Self;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a record")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((StringField(name), ValueField(value))) = map.next_entry()? {
+            if value.has_decimal() {
+                return Err(fallback_error());
+            }
+            self.0.push((name, value));
+        }
+        Ok(self)
+    }
 }
 
 /// Deserializes a [`Value`] directly, with the result that [`super::from_json`] would give.

@@ -154,6 +154,7 @@ impl Header {
     fn has_time_unit(&self, cells: &StringRecord) -> bool {
         self.kinds.iter().zip(cells).any(|(kind, cell)| {
             *kind == Some(FieldKind::Time)
+                && !cell.ends_with(|last: char| last.is_ascii_digit())
                 && TIME_UNITS.contains(&cell.trim_matches([' ', '(', ')', '[', ']']))
         })
     }

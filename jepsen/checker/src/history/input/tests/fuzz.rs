@@ -235,6 +235,41 @@ fn regular_input_needs_no_sequential_fallback() {
 }
 
 #[test]
+fn records_are_read_alike_in_chunks_and_as_a_whole() {
+    for_each_seed(30, 500, |rng| {
+        let mut text = "client,f,key,value,start_ms,end_ms,type,note\n".to_owned();
+        let mut json = String::new();
+        let origin = rng.random_range(-100..100);
+        for step in (0..40).rev() {
+            let client = ["a", "b", "3", "nemesis"][rng.random_range(0..4)];
+            let outcome = ["ok", "fail", "info"][rng.random_range(0..3)];
+            let fraction = if rng.random_bool(0.02) { ".5" } else { "" };
+            let call = origin + 10 * step;
+            let end = format!("{}{fraction}", call + rng.random_range(1..8));
+            text += &format!("{client},put,k,{step},{call},{end},{outcome},{step}\n");
+            json += &format!(
+                r#"{{"client":"{client}","f":"put","key":"k","value":{step},"start_ms":{call},
+                    "end_ms":{end},"type":"{outcome}","note":{step}}}"#
+            );
+        }
+
+        let chunked = parallel_config(rng.random_range(100..500));
+        for text in [text.as_bytes(), json.as_bytes()] {
+            let [whole, parts] = [SEQUENTIAL, chunked].map(|config| {
+                let history = history(text, Format::Auto, config).unwrap();
+                let fields: Vec<_> =
+                    (0..history.events.len()).map(|at| history.fields(at).to_vec()).collect();
+                let paired = operations(text, Format::Auto, config).unwrap();
+                let metadata =
+                    (paired.hints, paired.keyed, paired.names, paired.others, paired.skipped);
+                (comparable_parts(history), fields, paired.operations, metadata)
+            });
+            assert_eq!(whole, parts);
+        }
+    });
+}
+
+#[test]
 fn parallel_parse_fails_on_unbalanced_vector() {
     let event = "{:process 0, :type :invoke, :f :read}\n";
     let blanks = " ".repeat(20);
