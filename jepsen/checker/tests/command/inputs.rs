@@ -739,3 +739,25 @@ fn duplicate_among_many_unknown_fields_is_rejected() {
     let event = format!(r#"{{"process":0,"type":"invoke","f":"read"{fields}}}"#);
     assert_check(&event, "register", 254, "duplicate object key");
 }
+
+/// Parsing one of these values would take more than the 1 GiB that the process may have.
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn oversized_value_is_rejected_before_it_is_built() {
+    let elements = "1,".repeat(33 << 20);
+    let read = r#"{"process":0,"type":"invoke","f":"read"}"#;
+    for start in ["{:f :write :call 1 :return 2 :value", &format!("{read}\n{{\"value\":")] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, format!("{start} [{elements}1]}}\n")).unwrap();
+        let output = Command::new("sh")
+            .args(["-c", r#"ulimit -v 1048576 && exec "$0" check "$1" --model register"#])
+            .arg(env!("CARGO_BIN_EXE_sixbells-checker"))
+            .arg(file.path())
+            .env("MALLOC_ARENA_MAX", "1")
+            .output()
+            .unwrap();
+        let error = String::from_utf8_lossy_owned(output.stderr);
+        assert!(output.status.code() == Some(254) && error.contains("64 MiB"), "{error}");
+    }
+}

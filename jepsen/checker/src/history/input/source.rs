@@ -323,7 +323,9 @@ impl<'a> DetectedInput<'a> {
         }
 
         let mut sink = |batch: &mut Batch| {
-            let estimated_chunks = self.bytes.div_ceil(batch.bytes.max(1));
+            // A chunk that ends before a large event says little about the others.
+            let estimated_chunks =
+                self.bytes.div_ceil(batch.bytes.max(config.chunk_bytes.div_ceil(2)));
             is_in_time() && sink(batch, estimated_chunks)
         };
         let text: Box<dyn Read + Send> = match self.contents {
@@ -429,7 +431,9 @@ fn detection_text(bytes: &[u8], format: Format) -> Option<&str> {
         if limit >= bytes.len() {
             return None;
         }
-        limit = limit.saturating_mul(4);
+        // A record that is too large is recognized only in a prefix beyond its limit. A shorter
+        // prefix is parsed, so none may come close to that limit.
+        limit = limit.saturating_mul(10);
     }
 }
 
