@@ -181,7 +181,8 @@ fn python_model_agrees_with_its_rust_twin() {
         .collect();
 
     let mut files = vec![("model.py", PYTHON_MODEL)];
-    let mut arguments = vec!["--json", "--model-command", "python3 model.py"];
+    let mut arguments =
+        vec!["--json", "--each", "--require-evidence=false", "--model-command", "python3 model.py"];
     for (name, history) in &histories {
         files.push((name, history));
         arguments.push(name);
