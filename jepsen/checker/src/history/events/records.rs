@@ -376,7 +376,7 @@ impl RecordConverter {
         let output = fields.remove(&OUTPUT_FIELDS);
         // The rules below apply to the function names of the built-in models.
         let f = match fields.get(&FUNCTION_FIELDS) {
-            Some(f) if self.results == Results::Interpreted => {
+            Some(f) if self.results != Results::Verbatim => {
                 f.as_name().to_ascii_lowercase_smolstr()
             }
             _ => SmolStr::default(),
