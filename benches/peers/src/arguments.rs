@@ -5,7 +5,7 @@ use std::{fmt, num::NonZeroU16, path::PathBuf, str::FromStr, time::Duration};
 use clap::{Parser, Subcommand, ValueEnum};
 use sixbells_gauge::{Link, OpKind, Plan, StopCondition};
 
-use crate::{MANY, STEADY_IN_FLIGHT, STEADY_RATE, WRITES, comparison::STEADY, waiting};
+use crate::{MANY, STEADY_IN_FLIGHT, STEADY_RATE, WRITES, cases, comparison::STEADY};
 
 const DEFAULT_ROWS: &str = "writes-1,writes-16,writes-256,reads,steady,failover,startup";
 
@@ -62,10 +62,10 @@ impl FromStr for Measurement {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Compare watches or a contended lock with etcd's.
-    Waiting(waiting::Options),
+    /// Compare watches, a contended lock, the change feed or the HTTP API with etcd's.
+    Case(cases::Options),
     #[command(hide = true)]
-    WaitingNode(waiting::node::Spec),
+    CaseNode(cases::node::Spec),
 }
 
 /// Compare sixbells with etcd and, if built with `--features hiqlite`, with hiqlite.

@@ -88,6 +88,11 @@ impl Etcd {
         Channel::new(self.clients[number % NODES].clone())
     }
 
+    /// Returns the address at which the node with index `number % NODES` serves gRPC and HTTP.
+    pub(crate) fn client_addr(&self, number: usize) -> &str {
+        &self.clients[number % NODES]
+    }
+
     pub(crate) async fn status(&self, node_index: usize) -> anyhow::Result<StatusResponse> {
         self.channel(node_index).call("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await
     }

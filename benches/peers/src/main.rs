@@ -8,7 +8,7 @@
 //! cargo run --release -- --quick --systems sixbells --callers remote --rows writes-16,steady
 //! cargo run --release -- --rounds 3 --kills 20 --svg peers.svg
 //! cargo run --release -- --memory    # also measure memory after a million writes
-//! cargo run --release -- waiting watches    # or `lock`; see the module `waiting`
+//! cargo run --release -- case watches    # or `lock`, `feed` or `http`; see the module `cases`
 //! ```
 //!
 //! `etcd` must be on the `PATH`, unless `--systems` omits it. On Debian, install `etcd-server`, and
@@ -48,6 +48,7 @@
 )]
 
 mod arguments;
+mod cases;
 mod comparison;
 mod etcd;
 #[cfg(feature = "fsync-delay")]
@@ -59,7 +60,6 @@ mod hiqlite;
 mod limit;
 mod message;
 mod placement;
-mod waiting;
 
 use std::time::Duration;
 
@@ -123,8 +123,8 @@ async fn main() -> anyhow::Result<()> {
     }
     match &arguments.command {
         None => until_signal(run(&arguments)).await,
-        Some(Command::Waiting(options)) => until_signal(waiting::run(options)).await,
-        Some(Command::WaitingNode(spec)) => waiting::node::serve(spec).await,
+        Some(Command::Case(options)) => until_signal(cases::run(options)).await,
+        Some(Command::CaseNode(spec)) => cases::node::serve(spec).await,
     }
 }
 

@@ -3,12 +3,14 @@
 use std::{process::Stdio, time::Duration};
 
 use anyhow::Context;
+use http::Request;
 use sixbells::{ClientConfig, Role, Status};
 use sixbells_gauge::{Processes, free_addrs, temp_data_dir};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     process::{ChildStdin, ChildStdout, Command},
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -23,6 +25,7 @@ const STARTUP_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Sixbells {
     addrs: Vec<String>,
+    http_addrs: Vec<String>,
     stdins: Vec<ChildStdin>,
     stdouts: Vec<ChildStdout>,
     relays: JoinSet<()>,
@@ -34,8 +37,10 @@ pub(super) struct Sixbells {
 impl Sixbells {
     /// Spawns the nodes with empty data directories, without waiting for them to become ready.
     pub(super) fn start() -> anyhow::Result<Self> {
+        let mut addrs = free_addrs(2 * NODES)?;
         let mut cluster = Self {
-            addrs: free_addrs(NODES)?,
+            http_addrs: addrs.split_off(NODES),
+            addrs,
             stdins: Vec::new(),
             stdouts: Vec::new(),
             relays: JoinSet::new(),
@@ -45,7 +50,7 @@ impl Sixbells {
         for node_index in 0..NODES {
             let mut command = Command::new(std::env::current_exe()?);
             command
-                .args(["waiting-node", &node_index.to_string()])
+                .args(["case-node", &node_index.to_string(), &cluster.http_addrs[node_index]])
                 .arg(cluster.dir.path().join(node_index.to_string()))
                 .args(&cluster.addrs)
                 .stdin(Stdio::piped())
@@ -119,6 +124,22 @@ impl Cluster for Sixbells {
         Ok(self.status(node_index).await?.term)
     }
 
+    fn cpu_seconds(&mut self) -> f64 {
+        self.processes.resource_usage().cpu_seconds
+    }
+
+    fn http_addr(&self, number: usize) -> &str {
+        &self.http_addrs[number % NODES]
+    }
+
+    fn http_write(key: &str, value: &str) -> http::Result<Request<String>> {
+        Request::post("/set_text").body(format!(r#"{{"key":"{key}","text":"{value}"}}"#))
+    }
+
+    fn http_read(key: &str) -> http::Result<Request<String>> {
+        Request::get(format!("/text?key={key}")).body(String::new())
+    }
+
     async fn stop(&mut self) -> anyhow::Result<()> {
         self.processes.kill_all().await
     }
@@ -136,6 +157,22 @@ impl Client for StoreHandle {
         for key in keys {
             tasks.spawn(watch_loop(self.clone(), key, events.clone()));
         }
+    }
+
+    async fn follow(
+        self,
+        seen: watch::Sender<u64>,
+    ) -> anyhow::Result<impl Future<Output = anyhow::Result<!>> + Send + 'static> {
+        let mut state = self.is_free().watch();
+        state.next().await?;
+        let mut changes = self.as_ref().changes(state.position());
+
+        Ok(async move {
+            loop {
+                changes.next().await?;
+                seen.send_modify(|seen| *seen += 1);
+            }
+        })
     }
 
     async fn register(&self, _id: u64) -> anyhow::Result<()> {

@@ -1,8 +1,13 @@
-//! What the watch and lock measurements need from a system.
+//! What the measurements need from a system.
 
 use std::time::Duration;
 
-use tokio::{sync::mpsc::UnboundedSender, task::JoinSet, time::Instant};
+use http::Request;
+use tokio::{
+    sync::{mpsc::UnboundedSender, watch},
+    task::JoinSet,
+    time::Instant,
+};
 
 /// The pause after an error, which keeps a failing watcher or contender from spinning.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -20,6 +25,17 @@ pub(super) trait Cluster {
     /// Returns the current term of the member with index `node_index`.
     async fn term(&self, node_index: usize) -> anyhow::Result<u64>;
 
+    /// Returns the CPU time that all members have used.
+    fn cpu_seconds(&mut self) -> f64;
+
+    /// Returns the HTTP address of the member with index `number % 3`.
+    fn http_addr(&self, number: usize) -> &str;
+
+    fn http_write(key: &str, value: &str) -> http::Result<Request<String>>;
+
+    /// Returns a request for a linearizable read.
+    fn http_read(key: &str) -> http::Result<Request<String>>;
+
     /// Kills the members, and waits for them to exit.
     async fn stop(&mut self) -> anyhow::Result<()>;
 }
@@ -33,6 +49,12 @@ pub(super) trait Client: Clone + Send + Sync + 'static {
 
     /// Watches each of `keys` until `tasks` is dropped.
     fn watch(&self, keys: Vec<String>, events: &Events, tasks: &mut JoinSet<()>);
+
+    /// Subscribes to all later changes, and returns a task that counts them in `seen`.
+    fn follow(
+        self,
+        seen: watch::Sender<u64>,
+    ) -> impl Future<Output = anyhow::Result<impl Future<Output = anyhow::Result<!>> + Send + 'static>>;
 
     /// Prepares the contender `id`, which must not be 0.
     fn register(&self, id: u64) -> impl Future<Output = anyhow::Result<()>> + Send;

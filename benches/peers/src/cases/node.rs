@@ -1,16 +1,17 @@
 //! The child process that runs one sixbells node, whose state machine uses both waiting hints.
 //!
-//! Each line of stdin is the number of embedded watches in the whole cluster. The node replaces its
-//! watches with its share of them, and prints a line for each event: `opened`, a new value or an
-//! error. It exits when stdin closes.
+//! It serves the HTTP API. Each line of stdin is the number of embedded watches in the whole
+//! cluster. The node replaces its watches with its share of them, and prints a line for each event:
+//! `opened`, a new value or an error. It exits when stdin closes.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Node};
+use sixbells::{At, Node, http::Api};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
+    net::TcpListener,
     sync::mpsc::unbounded_channel,
     task::JoinSet,
 };
@@ -22,6 +23,7 @@ use crate::placement::NODES;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Store {
     values: BTreeMap<String, u64>,
+    texts: BTreeMap<String, String>,
     holder: Option<u64>,
 }
 
@@ -34,6 +36,14 @@ impl Store {
 
     pub fn get(&self, key: &str) -> Option<u64> {
         self.values.get(key).copied()
+    }
+
+    pub fn set_text(&mut self, key: String, text: String) {
+        self.texts.insert(key, text);
+    }
+
+    pub fn text(&self, key: &str) -> Option<String> {
+        self.texts.get(key).cloned()
     }
 
     /// Takes the lock if it is free, and returns whether `id` holds it.
@@ -57,11 +67,13 @@ impl Store {
 pub(crate) struct Spec {
     /// This node's position in `addrs`.
     index: usize,
+    http_addr: String,
     dir: PathBuf,
     addrs: Vec<String>,
 }
 
-pub(crate) async fn serve(Spec { index, dir, addrs }: &Spec) -> anyhow::Result<()> {
+pub(crate) async fn serve(Spec { index, http_addr, dir, addrs }: &Spec) -> anyhow::Result<()> {
+    let listener = TcpListener::bind(http_addr).await?;
     let node = Node::<Store>::builder(*index as u64 + 1)
         .data_dir(dir)
         .listen(addrs[*index].clone())
@@ -69,6 +81,8 @@ pub(crate) async fn serve(Spec { index, dir, addrs }: &Spec) -> anyhow::Result<(
         .start()
         .await?;
     let store = StoreHandle::from(node.handle());
+    let api = Api::new(node.handle(), ["set_text", "text"])?;
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback_service(api)).into_future());
 
     let (sender, mut received) = unbounded_channel();
     let events = Events(sender);

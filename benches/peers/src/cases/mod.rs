@@ -1,4 +1,4 @@
-//! The `waiting` command, which compares watches and a contended lock with etcd's.
+//! The `case` command, which compares watches, a lock, the change feed and the HTTP API with etcd's.
 //!
 //! Each sample runs on a new cluster, and the order of the systems alternates between rounds. Both
 //! systems get the same number of clients, which start at the same members. Both have their
@@ -9,6 +9,9 @@
 //! `--placement leader` is the closer comparison for the lock.
 
 mod etcd;
+mod feed;
+mod http;
+mod load;
 mod lock;
 pub(crate) mod node;
 mod sixbells;
@@ -37,6 +40,10 @@ enum Case {
     EmbeddedWatches,
     /// Hand-overs of one lock. Default: 2, 200 and 1,000 contenders.
     Lock,
+    /// Writes that every consumer receives. Default: 1 and 100 consumers.
+    Feed,
+    /// Writes and linearizable reads in JSON. Default: 1 and 64 callers.
+    Http,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -52,7 +59,7 @@ pub(crate) struct Options {
     /// Systems to measure.
     #[arg(long, value_delimiter = ',', default_value = "sixbells,etcd")]
     systems: Vec<SystemName>,
-    /// Numbers of watches or contenders.
+    /// Numbers of watches, contenders, consumers or callers.
     #[arg(long, value_delimiter = ',')]
     sizes: Vec<NonZeroUsize>,
     /// Seconds per sample. At least 5, because long polls last at least 4 s. Default: 6, or 20
@@ -62,7 +69,7 @@ pub(crate) struct Options {
     /// Number of rounds. Each round measures every size on every system.
     #[arg(long, default_value = "3")]
     rounds: NonZeroUsize,
-    /// The members that watchers and contenders connect to.
+    /// The members that they connect to.
     #[arg(long, default_value = "spread")]
     placement: Placement,
     /// The most watches on one client. The number of clients is a multiple of three.
@@ -82,6 +89,8 @@ impl Options {
             Case::Watches => vec![10, 1_000, 10_000, 30_000],
             Case::EmbeddedWatches => vec![100_000],
             Case::Lock => vec![2, 200, 1_000],
+            Case::Feed => vec![1, 100],
+            Case::Http => vec![1, 64],
         }
     }
 
@@ -108,6 +117,8 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let mut table = match options.case {
         Case::Watches | Case::EmbeddedWatches => Table::new("Watches", watches::COLUMNS),
         Case::Lock => Table::new("Contenders", lock::COLUMNS),
+        Case::Feed => Table::new("Consumers", feed::COLUMNS),
+        Case::Http => Table::new("Callers", http::COLUMNS),
     };
     println!("{}", table.header());
     for round in 1..=options.rounds.get() {
@@ -143,10 +154,11 @@ async fn measure_remote(
     size: usize,
     options: &Options,
 ) -> anyhow::Result<Sample> {
-    let sample = if options.case == Case::Lock {
-        lock::measure(&mut cluster, size, options).await
-    } else {
-        watches::remote(&mut cluster, size, options).await
+    let sample = match options.case {
+        Case::Watches | Case::EmbeddedWatches => watches::remote(&mut cluster, size, options).await,
+        Case::Lock => lock::measure(&mut cluster, size, options).await,
+        Case::Feed => feed::measure(&mut cluster, size, options).await,
+        Case::Http => http::measure(&mut cluster, size, options).await,
     };
     cluster.stop().await?;
     sample

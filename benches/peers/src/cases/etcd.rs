@@ -1,11 +1,13 @@
-//! etcd's side of the comparison, through its watch and lock APIs.
+//! etcd's side of the comparison, through its watch and lock APIs and its HTTP gateway.
 //!
 //! A client multiplexes its watches on one stream, as etcd's own client does. Each contender has a
 //! lease that outlasts the sample, so renewals cost etcd nothing. A `Lock` call logs one command.
 
 use anyhow::Context;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::Request;
 use sixbells_gauge::System;
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 
 use super::system::{Client, Cluster, Event, Events};
 use crate::{
@@ -35,6 +37,24 @@ impl Cluster for Etcd {
         Ok(self.status(node_index).await?.term)
     }
 
+    fn cpu_seconds(&mut self) -> f64 {
+        self.processes().resource_usage().cpu_seconds
+    }
+
+    fn http_addr(&self, number: usize) -> &str {
+        self.client_addr(number)
+    }
+
+    fn http_write(key: &str, value: &str) -> http::Result<Request<String>> {
+        let [key, value] = [key, value].map(|text| BASE64_STANDARD.encode(text));
+        Request::post("/v3/kv/put").body(format!(r#"{{"key":"{key}","value":"{value}"}}"#))
+    }
+
+    fn http_read(key: &str) -> http::Result<Request<String>> {
+        Request::post("/v3/kv/range")
+            .body(format!(r#"{{"key":"{}"}}"#, BASE64_STANDARD.encode(key)))
+    }
+
     async fn stop(&mut self) -> anyhow::Result<()> {
         self.processes().kill_all().await
     }
@@ -59,6 +79,26 @@ impl Client for Channel {
         });
     }
 
+    async fn follow(
+        self,
+        seen: watch::Sender<u64>,
+    ) -> anyhow::Result<impl Future<Output = anyhow::Result<!>> + Send + 'static> {
+        // This range has all keys.
+        let create = Some(WatchCreateRequest { key: vec![0], range_end: vec![0] });
+        let requests = [WatchRequest { create }].into_iter();
+        let mut stream = self.stream("/etcdserverpb.Watch/Watch", requests).await?;
+        anyhow::ensure!(stream.next::<WatchResponse>().await?.created, "etcd created no watch");
+
+        Ok(async move {
+            let _connection = self;
+            loop {
+                let response: WatchResponse = stream.next().await?;
+                anyhow::ensure!(!response.canceled, "etcd cancelled: {}", response.cancel_reason);
+                seen.send_modify(|seen| *seen += response.events.len() as u64);
+            }
+        })
+    }
+
     async fn register(&self, id: u64) -> anyhow::Result<()> {
         let request = LeaseGrantRequest { ttl: LEASE_SECONDS, id };
         self.call("/etcdserverpb.Lease/LeaseGrant", &request).await
@@ -77,9 +117,9 @@ impl Client for Channel {
 }
 
 async fn watch_loop(channel: &Channel, keys: Vec<String>, events: &Events) -> anyhow::Result<()> {
-    let requests = keys
-        .into_iter()
-        .map(|key| WatchRequest { create: Some(WatchCreateRequest { key: key.into() }) });
+    let requests = keys.into_iter().map(|key| WatchRequest {
+        create: Some(WatchCreateRequest { key: key.into(), range_end: Vec::new() }),
+    });
     let mut stream = channel.stream("/etcdserverpb.Watch/Watch", requests).await?;
     loop {
         let response: WatchResponse = stream.next().await?;
