@@ -188,6 +188,19 @@ fn malformed_csv_is_rejected_with_line_and_cause() {
 }
 
 #[test]
+fn rust_system_times_are_read() {
+    let time = |nanos| format!(r#"{{"secs_since_epoch":1800000000,"nanos_since_epoch":{nanos}}}"#);
+    let record = |f, value, call| {
+        let (call, returned) = (time(call), time(call + 1));
+        format!(r#"{{"f":"{f}","value":{value},"call":{call},"return":{returned}}}"#)
+    };
+    for (read, exit_code) in [(2, 0), (1, 1)] {
+        let records = [record("read", read, 50), record("write", 2, 30), record("write", 1, 10)];
+        assert_check(&records.join("\n"), "register", exit_code, "");
+    }
+}
+
+#[test]
 fn csv_cells_hold_lists_and_strings() {
     for cas in [r#"["a","2"]"#, "('a', 2)", "[a 2]"] {
         let csv = format!("Op;Value;Start Time;End Time\nwrite;a;0,5;1\ncas;{cas};2;3\nread;2;4;5");

@@ -6,6 +6,7 @@
 //!
 //! Conversion never reverses the order of two timestamps. Overflow is an error.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use jiff::fmt::temporal::Pieces;
@@ -57,6 +58,9 @@ impl RawTimestamp {
                     "{name} {value} is neither a number nor a date such as 2026-01-31T10:00:00.5Z"
                 )),
             },
+            Value::Map(fields) if let Some(number) = system_time(fields) => {
+                Ok(Some(Self { number, unit: Some(NANOS_PER_SECOND) }))
+            }
             other => match other.round_decimal() {
                 Some(time) => Self::parse(name, &Value::Float(Float(time))),
                 None => Err(format!("{name} {other} is not a number")),
@@ -86,6 +90,7 @@ pub(crate) fn numeric_value(value: &Value) -> Option<f64> {
         Value::Text(text) => {
             numeric_value(&parse_number(text).or_else(|| parse_date(text).map(Value::Int))?)
         }
+        Value::Map(fields) => system_time(fields).map(|nanos| nanos as f64),
         other => other.round_decimal(),
     }
 }
@@ -108,6 +113,20 @@ fn parse_number(text: &str) -> Option<Value> {
     is_plain.then(|| text.parse().ok().map(Value::Int).or_else(float))?
 }
 
+/// Converts Rust's `SystemTime`, as serde writes it, to Unix nanoseconds.
+fn system_time(fields: &BTreeMap<Value, Value>) -> Option<i64> {
+    let field = |name: &str| {
+        fields.iter().find_map(|entry| match entry {
+            (Value::Text(key) | Value::Keyword(key), Value::Int(number)) if key == name => {
+                Some(*number)
+            }
+            _ => None,
+        })
+    };
+    let seconds = field("secs_since_epoch")?.checked_mul(NANOS_PER_SECOND.cast_signed())?;
+    seconds.checked_add(field("nanos_since_epoch")?)
+}
+
 /// Converts a date such as `2026-01-31T10:00:00.5+01:00` to Unix nanoseconds. The day, seconds and
 /// offset are optional, and the offset may be a separate word, as Rust, Go and Ruby print it.
 fn parse_date(text: &str) -> Option<i64> {
@@ -124,7 +143,8 @@ fn parse_date(text: &str) -> Option<i64> {
         _ => return None,
     };
 
-    let text = format!("{day}T{padding}{clock}{offset}");
+    // Go's `log` writes the day with slashes.
+    let text = format!("{}T{padding}{clock}{offset}", day.replace('/', "-"));
     let pieces = Pieces::parse(&text).ok()?;
     let offset = match (pieces.to_numeric_offset(), pieces.time_zone_annotation()) {
         (Some(offset), _) => offset,
@@ -173,6 +193,7 @@ mod tests {
             // Go
             "2024-03-01 00:00:00 +0000 UTC",
             "2024-03-01 01:00:00 +0100 CET m=+0.000012345",
+            "2024/03/01 00:00:00.000000",
             // Java
             "2024-03-01T00:00Z",
             "2024-03-01T01:00+01:00[Europe/Paris]",
@@ -191,6 +212,7 @@ mod tests {
             "10:00:00+é",
             "9999-01-01T00:00:00Z",
             "2024-02-31T00:00:00Z",
+            "03/01/2024 10:00:00",
             "2024-03-01 10:00:00 PM",
             "2024-03-01 10:00:00 CST",
             "2024-03-01 10:00:00 UTC +01:00",
