@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Number, json, value::RawValue};
 
 use super::{
-    Method,
+    Method, Methods,
     arguments::{Conversion, Format, with_path},
     object,
 };
@@ -147,7 +147,7 @@ impl<'a> Method<'a> {
         let to_json = |ty: &Type, value: &str| {
             let ty = schema.without_option(ty);
             let is_text = schema.takes_text(ty, value)
-                || (*ty == Type::Any && needs_quotes(value))
+                || (*ty == Type::Any && (needs_quotes(value) || is_padded_word(value)))
                 || serde_json::from_str::<&RawValue>(value).is_err();
             match value {
                 // That is how Python writes them.
@@ -196,8 +196,24 @@ impl<'a> Method<'a> {
 
     /// Whether the arguments or the result can contain a map whose keys JSON cannot write.
     pub(crate) fn has_compound_key(self) -> bool {
-        has_compound_key(&self.methods.requests, self.parameters())
-            || has_compound_key(&self.methods.replies, self.result().0)
+        let Methods { requests, replies, .. } = self.methods;
+        [(requests, self.parameters()), (replies, self.result().0)].into_iter().any(
+            |(schema, root)| {
+                reaches(
+                    schema,
+                    root,
+                    |ty| matches!(ty, Type::Map(key, _) if !is_simple_key(schema.definition(key))),
+                )
+            },
+        )
+    }
+
+    /// Whether the result can contain a float, as far as the schema shows.
+    pub(crate) fn may_return_float(self) -> bool {
+        reaches(&self.methods.replies, self.result().0, |ty| {
+            matches!(ty, Type::Any | Type::Tagged(..) | Type::Table(..))
+                || matches!(ty.primitive(), "f32" | "f64")
+        })
     }
 }
 
@@ -223,6 +239,11 @@ pub(crate) fn floats(msgpack: &[u8]) -> impl Iterator<Item = f64> {
     tokens.filter_map(|(token, _)| if let Token::Float(value) = token { Some(value) } else { None })
 }
 
+/// Whether JSON would drop whitespace from `value`, as from an unescaped `+4912345`.
+fn is_padded_word(value: &str) -> bool {
+    value.trim() != value && !value.trim().starts_with(['[', '{', '"'])
+}
+
 /// Whether `word` is a number with more digits than a 64-bit integer or float keeps.
 fn would_be_rounded(word: &str) -> bool {
     let Ok(float) = word.parse::<f64>() else { return false };
@@ -240,13 +261,14 @@ fn significant_digits(number: &str) -> String {
     mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
 }
 
-fn has_compound_key(schema: &Schema, root: &Type) -> bool {
+/// Whether a value of the type `root` can contain one whose type `matches`. Ignores the keys of maps.
+fn reaches(schema: &Schema, root: &Type, matches: impl Fn(&Type) -> bool) -> bool {
     let mut seen = BTreeSet::new();
     let mut pending = vec![root];
     while let Some(ty) = pending.pop() {
         match ty {
+            _ if matches(ty) => return true,
             Type::Named(name) if seen.insert(name) => pending.push(schema.definition(ty)),
-            Type::Map(key, _) if !is_simple_key(schema.definition(key)) => return true,
             Type::Maybe(inner)
             | Type::List(inner)
             | Type::Set(inner)

@@ -4,6 +4,10 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -253,6 +257,7 @@ async fn a_query_string_may_be_written_as_common_libraries_do() {
     assert_eq!(get("flag=True&tags=a&tags=1").await, ok(r#"[true,["a","1"],null]"#));
     assert_eq!(get("flag=False&tags=True").await, ok(r#"[false,["True"],null]"#));
     assert_eq!(get("tags=[%22a%22]&names=a&names=b").await, ok(r#"[null,["a"],["a","b"]]"#));
+    assert_eq!(get("tags=[]&names=+49").await, ok(r#"[null,[]," 49"]"#));
     assert_eq!(get("tags=null").await, ok("[null,null,null]"));
     assert_fails(&get("tags=[a").await, 400, Some(false), "expected [string, ...]");
     assert_fails(&get("names=123").await, 400, Some(false), "quote it");
@@ -273,6 +278,23 @@ async fn a_refusal_is_short_and_needs_neither_the_body_nor_the_value() {
 
     let request = Request::post("/store").body(DeclaredOnly).unwrap();
     assert_eq!(api.clone().call(request).await.unwrap().status(), 413);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_body_is_read_unless_its_sender_waits() {
+    let (_cluster, api) = start().await;
+    for (header, chunks_read) in [("accept", 3), ("expect", 0)] {
+        let read = Arc::new(AtomicUsize::new(0));
+        let count = read.clone();
+        let chunks = futures_util::stream::iter(["{}"; 3]).map(move |chunk| {
+            count.fetch_add(1, Relaxed);
+            Ok::<_, std::io::Error>(chunk)
+        });
+
+        let request = Request::post("/typo").header(header, "any").body(Body::from_stream(chunks));
+        assert_eq!(api.clone().call(request.unwrap()).await.unwrap().status(), 404);
+        assert_eq!(read.load(Relaxed), chunks_read, "{header}");
+    }
 }
 
 /// A body of 50 MB, whose sender waits for `100 Continue`.
