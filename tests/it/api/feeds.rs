@@ -1,5 +1,7 @@
 //! Tests that a change feed gives up only on a change that is lost, and that a watch misses nothing.
 
+#![expect(clippy::disallowed_types, reason = "an application may return a hash set")]
+
 use std::{
     collections::{BTreeSet, HashSet},
     time::{Duration, SystemTime},
@@ -8,8 +10,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Changes, Config, Error, MemoryCluster, Refusal, StateMachine, Time};
-use tokio::time::{Instant, sleep, timeout};
+use sixbells::{
+    At, Changes, Config, Error, MemoryCluster, Refusal, StateMachine, Time,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Desk {
@@ -50,7 +54,6 @@ impl Desk {
         Job(self.count)
     }
 
-    #[expect(clippy::disallowed_types, reason = "an application may return a hash set")]
     pub(crate) fn labels(&self) -> HashSet<u8> {
         (0..50).collect()
     }
@@ -85,15 +88,17 @@ async fn restart_from_snapshots(cluster: &mut MemoryCluster<Desk>, nodes: &[u64]
 
 /// Returns the position of the next change, and retries as a consumer would.
 async fn next_position<S: StateMachine>(changes: &mut Changes<S>) -> Result<u64, Error> {
-    let deadline = Instant::now() + Duration::from_mins(2);
-    loop {
-        match changes.next().await {
-            Err(error) if error.is_retryable() && Instant::now() < deadline => {
-                sleep(Duration::from_millis(100)).await;
+    let retries = async {
+        loop {
+            match changes.next().await {
+                Err(error) if error.is_retryable() => {
+                    TokioRuntime::sleep(Duration::from_millis(100)).await;
+                }
+                result => return result.map(|change| change.position),
             }
-            result => return result.map(|change| change.position),
         }
-    }
+    };
+    TokioRuntime::timeout(Duration::from_mins(2), retries).await.expect("the feed makes progress")
 }
 
 /// Returns a cluster in which only node 3 has the one change, and is cut off.
@@ -200,6 +205,6 @@ async fn watch_ignores_eq_and_the_order_of_hash_sets() {
 
     desk.add(Bytes::new()).await.unwrap();
     let limit = Duration::from_secs(30);
-    assert_eq!(timeout(limit, jobs.next()).await.unwrap().unwrap().0, 1);
-    timeout(limit, labels.next()).await.unwrap_err();
+    assert_eq!(TokioRuntime::timeout(limit, jobs.next()).await.unwrap().unwrap().0, 1);
+    TokioRuntime::timeout(limit, labels.next()).await.unwrap_err();
 }

@@ -412,6 +412,7 @@ impl Costly {
         vec![0; mebibytes << 20].into()
     }
 
+    #[expect(clippy::disallowed_methods, reason = "stands for a long scan")]
     pub(crate) fn get(&self) -> u64 {
         std::thread::sleep(Duration::from_millis(self.0));
         self.0
@@ -429,9 +430,15 @@ async fn watch_delivers_a_result_that_outlasts_its_poll() {
 
     // A node holds a poll for 4 s.
     CostlyHandle::from(cluster.client().await).set(4_200).await.unwrap();
-    let next = with_retries(async || watch.next().await);
-    let next = tokio::time::timeout(Duration::from_mins(1), next).await;
-    assert_eq!(next, Ok(4_200));
+    let next = async {
+        loop {
+            match watch.next().await {
+                Err(error) if error.is_retryable() => {}
+                result => return result,
+            }
+        }
+    };
+    assert_eq!(TokioRuntime::timeout(Duration::from_mins(1), next).await.ok(), Some(Ok(4_200)));
 }
 
 #[tokio::test(start_paused = true)]
