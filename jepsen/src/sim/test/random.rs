@@ -29,7 +29,7 @@ impl<S: StateMachine> Test<S> {
     /// The summary names the methods whose arguments cannot be invented, and the types that can be
     /// invented only in part, as with serde's `tag` and `flatten` or a validated string. Supply
     /// such [`arguments`](Self::arguments). The test fails if no invented command changes the state,
-    /// because it has then tested only the validation.
+    /// because it has then tested only the validation, unless you exclude every command.
     #[doc(alias("fuzz", "property test"))]
     pub fn random() -> Self {
         let options = Options { has_extremes: true, quick_calls: 100_000, ..Options::default() };
