@@ -199,7 +199,9 @@ enum Tree {
 
 /// A correct state machine with awkward types, and NaN in every result.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Awkward;
+struct Awkward {
+    is_used: bool,
+}
 
 #[sixbells::state_machine]
 impl Awkward {
@@ -207,6 +209,7 @@ impl Awkward {
 
     #[serde(alias = "Former")]
     pub fn put(&mut self, _to: Option<SocketAddr>, _tree: Tree, _memo: Option<Option<u8>>) -> f64 {
+        self.is_used = true;
         f64::NAN
     }
     pub fn tagged(&mut self, _value: Tagged) {}
