@@ -44,6 +44,7 @@
 
 #![expect(
     clippy::disallowed_methods,
+    clippy::disallowed_types,
     reason = "benchmarks use the real clock and runtime; `runtime` is for the library"
 )]
 
