@@ -15,6 +15,7 @@ pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod panics;
 pub(crate) mod platform;
+pub(crate) mod scoped_task;
 pub(crate) mod shard_span;
 pub(crate) mod spawner;
 pub(crate) mod stealable;

@@ -10,6 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::runtime::Runtime;
 
+/// The least that the log index jumps in a restore or a forced recovery. A stored log may have
+/// jumped by exactly this much.
+pub(crate) const INDEX_BUMP: u64 = 1_000_000_000;
+
 /// Identifies a node within its cluster. The operator chooses it.
 pub(crate) type NodeId = u64;
 /// Identifies a data directory. It is random, so a node that loses its data gets a new one.

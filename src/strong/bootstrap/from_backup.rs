@@ -24,12 +24,12 @@ use crate::{
     status::strong::Member,
     storage::{data_dir, markers},
     strong::{
+        clock::wall_clock_ms,
         raft::{
             state::ReplicatedState,
             state_machine::to_snapshot,
             types::{FICTITIOUS_LEADER, TypeConfig, log_id_to_raft},
         },
-        shared::clock::wall_clock_ms,
         snapshots::index_bump::first_log_id_after_restore,
     },
     types::ids::{NodeId, Term},

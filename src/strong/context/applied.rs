@@ -11,7 +11,7 @@ use super::NodeContext;
 use crate::{
     error::Error,
     runtime::{Runtime, Select2, watch::RecvError},
-    strong::{raft::types::TypeConfig, shared::change_buffer::end_position},
+    strong::{raft::types::TypeConfig, waiting::change_buffer::end_position},
 };
 
 /// A subscription to the progress of `apply`.

@@ -30,17 +30,13 @@ use self::{
 };
 use super::{
     Raft,
+    backpressure::{compaction::Compaction, proposal_queue::WriteResult},
+    clock::{ClusterClock, stale_entries::StaleEntries},
+    leader_silence::LeaderSilence,
     raft::{errors, state::SharedState, types::TypeConfig},
-    shared::{
-        clock::ClusterClock,
-        compaction::Compaction,
-        leader_silence::LeaderSilence,
-        proposal_queue::WriteResult,
-        stale_entries::StaleEntries,
-        stats::{
-            NodeStats,
-            apply_progress::{ApplyLag, LogIndexes},
-        },
+    stats::{
+        NodeStats,
+        apply_progress::{ApplyLag, LogIndexes},
         uptime::Uptime,
     },
 };

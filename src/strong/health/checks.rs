@@ -17,7 +17,7 @@ use crate::{
     storage::Peers,
     strong::{
         membership::join::has_joined,
-        shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
+        stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
     },
     telemetry::{metric, process},
     transport::{Transport, loopback::LoopbackCheck},

@@ -23,10 +23,10 @@ use crate::{
     runtime::{self, Runtime, supervisor::log_without_panic},
     state_checks::state_hash::StateHashes,
     strong::{
+        backpressure::proposal_queue::ProposalQueue,
         context::{NodeContext, liveness::leader_timeout},
         probe::Prober,
         raft::{errors, types::TypeConfig},
-        shared::proposal_queue::ProposalQueue,
         split_brain::{
             fence::SplitBrainFence,
             rules::{self, RemovalClaim, RemovalVerdict},

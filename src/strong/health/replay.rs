@@ -8,11 +8,11 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::{join, join_all};
 
 use crate::{
-    runtime::Runtime,
-    strong::{
-        raft::state_machine::StateMachineStore,
-        shared::scoped_task::{TaskGuard, spawn_scoped},
+    runtime::{
+        Runtime,
+        scoped_task::{TaskGuard, spawn_scoped},
     },
+    strong::raft::state_machine::StateMachineStore,
     transport::{
         Lane, Peer, Transport,
         rpc::{self, Rpc},

@@ -19,9 +19,9 @@ use crate::{
         report::{MemberWarning, Report},
     },
     strong::{
+        clock::wall_clock_ms,
         context::{cluster_view::Leader, liveness::round_trip_max},
         raft::types::to_peer,
-        shared::clock::wall_clock_ms,
         split_brain::identify::identify,
     },
     transport::{

@@ -20,7 +20,7 @@ use crate::{
     storage::LogStore,
     strong::{
         raft::types::to_entry,
-        shared::stats::flight_recorder::{self, EntrySpan},
+        stats::flight_recorder::{self, EntrySpan},
     },
     transport::{Peer, rpc},
     types::ids::{LogId, RequestId},

@@ -1,4 +1,4 @@
-//! Polls the members' wall clocks for the [cluster clock](crate::strong::shared::clock), and
+//! Polls the members' wall clocks for the [cluster clock](crate::strong::clock), and
 //! enables cluster time.
 
 use std::{sync::Arc, time::Duration};
@@ -8,9 +8,8 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use crate::{
     runtime::Runtime,
     strong::{
-        context::NodeContext,
+        backpressure::proposal_queue::ProposalQueue, clock::wall_clock_ms, context::NodeContext,
         probe::Prober,
-        shared::{clock::wall_clock_ms, proposal_queue::ProposalQueue},
     },
     types::{ids::NodeId, time::Time},
     why::warnings::WarningKind,

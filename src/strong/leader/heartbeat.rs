@@ -10,7 +10,7 @@
 //! received it. The lease therefore expires on the leader first, whatever the network delay.
 //!
 //! A leader that has lost its quorum still sends heartbeats between its
-//! [silences](crate::strong::shared::leader_silence), so followers also ask it whether it has one.
+//! [silences](crate::strong::leader_silence), so followers also ask it whether it has one.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use openraft::{LinearizerOption, async_runtime::watch::WatchReceiver};
 use super::LeaderService;
 use crate::{
     runtime::{Instant, Runtime},
-    strong::{context::liveness::last_quorum_ack, shared::leader_silence::is_silence_due},
+    strong::{context::liveness::last_quorum_ack, leader_silence::is_silence_due},
 };
 
 impl<R: Runtime> LeaderService<R> {

@@ -18,8 +18,8 @@ use std::sync::{Arc, OnceLock};
 
 use self::{clock_sync::ClockSync, task_gate::LeaderTaskGate};
 use super::{
-    addresses::tracker::AddressTracker, context::NodeContext, probe::Prober,
-    read_index::barrier::ReadBarrier, shared::proposal_queue::ProposalQueue, trial::StuckTrials,
+    addresses::tracker::AddressTracker, backpressure::proposal_queue::ProposalQueue,
+    context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier, trial::StuckTrials,
     upgrade::VersionGate,
 };
 use crate::runtime::Runtime;

@@ -31,9 +31,9 @@ mod readers;
 use std::sync::Arc;
 
 use super::{
-    addresses::tracker::AddressTracker, context::NodeContext, leader::LeaderService, probe::Prober,
-    read_index::barrier::ReadBarrier, schemas::SchemaChecker,
-    shared::proposal_queue::ProposalQueue, snapshots::SnapshotService, upgrade::VersionGate,
+    addresses::tracker::AddressTracker, backpressure::proposal_queue::ProposalQueue,
+    context::NodeContext, leader::LeaderService, probe::Prober, read_index::barrier::ReadBarrier,
+    schemas::SchemaChecker, snapshots::SnapshotService, upgrade::VersionGate,
 };
 use crate::runtime::Runtime;
 

@@ -43,7 +43,7 @@ use crate::{
         },
     },
     storage::{FlushCallback, LogStore, Record},
-    strong::shared::stats::NodeStats,
+    strong::stats::NodeStats,
 };
 
 /// The Raft log. Clones share the store.
@@ -285,7 +285,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::strong::shared::uptime::Uptime;
+    use crate::strong::stats::uptime::Uptime;
     use crate::{
         command::{
             batch::ProposalBatch,

@@ -36,10 +36,9 @@ use crate::{
         },
     },
     storage::ClusterMeta,
-    strong::shared::{
-        compaction::Compaction,
-        stats::{NodeStats, flight_recorder::EntryStep},
-        uptime::Uptime,
+    strong::{
+        backpressure::compaction::Compaction,
+        stats::{NodeStats, flight_recorder::EntryStep, uptime::Uptime},
     },
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc,

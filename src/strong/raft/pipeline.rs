@@ -14,7 +14,7 @@
 //! as a partial success, and starts a new stream with the remaining entries. A follower with too
 //! many unapplied entries is *paused*: its next request is held back until it has applied them, and
 //! also ends the stream. So does a request that waits out the leader's
-//! [silence](crate::strong::shared::leader_silence).
+//! [silence](crate::strong::leader_silence).
 //!
 //! # Invariants
 //!

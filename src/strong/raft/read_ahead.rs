@@ -19,7 +19,7 @@ use crate::{
         test_hooks::buggify::{BuggifyPoint, buggify},
     },
     storage::LogStore,
-    strong::shared::stats::NodeStats,
+    strong::stats::NodeStats,
 };
 
 /// The mean size of the entries up to which they wait in memory.

@@ -231,9 +231,9 @@ mod tests {
     use futures_util::future::{FutureExt, join, join_all};
 
     use super::*;
-    use crate::{
-        runtime::{AsyncRuntime, Instant, TokioRuntime as R},
-        strong::shared::scoped_task::{TaskGuard, spawn_scoped},
+    use crate::runtime::{
+        AsyncRuntime, Instant, TokioRuntime as R,
+        scoped_task::{TaskGuard, spawn_scoped},
     };
 
     type TestInstant = <R as AsyncRuntime>::Instant;

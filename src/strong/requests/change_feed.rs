@@ -26,7 +26,7 @@ use crate::{
     status::watch::{AppliedCommand, ChangeBackfill, PAGE_BYTES, PAGE_BYTES_MAX},
     strong::{
         context::NodeContext,
-        shared::change_buffer::{ChangeBuffer, Evicted, end_position},
+        waiting::change_buffer::{ChangeBuffer, Evicted, end_position},
     },
     transport::{
         reply_budget,

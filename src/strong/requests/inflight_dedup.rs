@@ -32,7 +32,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    strong::shared::proposal_queue::WriteResult,
+    strong::backpressure::proposal_queue::WriteResult,
     types::ids::RequestId,
 };
 

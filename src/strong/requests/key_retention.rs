@@ -25,7 +25,7 @@ use crate::{
     config::Config,
     error::{Error, overloaded},
     runtime::Runtime,
-    strong::{context::NodeContext, raft::state::StateSummary, shared::stale_entries::RecentPause},
+    strong::{clock::stale_entries::RecentPause, context::NodeContext, raft::state::StateSummary},
 };
 
 /// The limits on all keys together.

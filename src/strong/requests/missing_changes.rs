@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     error::{CodedError, Error, ErrorCode, Note},
-    strong::shared::change_buffer::spans_index_bump,
+    strong::waiting::change_buffer::spans_index_bump,
     types::{ids::NodeId, text::format_list},
 };
 
@@ -82,10 +82,7 @@ pub(super) fn gap(from: u64, oldest: u64) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        Refusal,
-        strong::shared::{INDEX_BUMP, change_buffer::end_position},
-    };
+    use crate::{Refusal, strong::waiting::change_buffer::end_position, types::ids::INDEX_BUMP};
 
     fn missing(unreachable: &[NodeId], member_count: usize) -> MissingChanges {
         MissingChanges { from: 5, oldest: 9, unreachable: unreachable.to_vec(), member_count }

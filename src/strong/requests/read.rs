@@ -47,7 +47,7 @@ use crate::{
     },
     strong::{
         context::NodeContext, raft::state::QueryLock, read_index::barrier::ReadBarrier,
-        shared::slow_code, split_brain::fence::SplitBrainFence,
+        split_brain::fence::SplitBrainFence, stats::slow_code,
     },
     transport::{Message, Request, reply_budget, rpc},
     types::ids::RequestId,

@@ -26,7 +26,7 @@ use crate::{
     status::watch::WatchEvent,
     strong::{
         context::NodeContext,
-        shared::watch_registry::{Evaluation, Pass, WatchRegistry, Watcher},
+        waiting::watch_registry::{Evaluation, Pass, WatchRegistry, Watcher},
     },
     why::warnings::WarningKind,
 };

@@ -36,12 +36,12 @@ use crate::{
     status::strong::Member,
     storage::{ClusterMeta, Identity, LogStore, PreviousCluster, SnapshotFile, SnapshotStore},
     strong::{
+        clock::wall_clock_ms,
         raft::{
             log::wait_durable,
             state::{ReplicatedState, SharedState},
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
-        shared::{INDEX_BUMP, clock::wall_clock_ms},
         split_brain::{
             identify::{probe_lost_member, probe_member},
             rules::{RecoveryObstacle, has_forked, recovery_obstacle},
@@ -49,7 +49,7 @@ use crate::{
     },
     transport::Transport,
     types::{
-        ids::{LogId, NodeId},
+        ids::{INDEX_BUMP, LogId, NodeId},
         quorum::is_quorum,
         text::format_list,
     },

@@ -11,8 +11,10 @@
 
 use crate::{
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
-    strong::shared::INDEX_BUMP,
-    types::{ids::LogId, time::Time},
+    types::{
+        ids::{INDEX_BUMP, LogId},
+        time::Time,
+    },
 };
 
 /// The number of indexes per millisecond since the Unix epoch.

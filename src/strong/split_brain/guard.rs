@@ -18,9 +18,9 @@ use crate::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    strong::{context::NodeContext, shared::INDEX_BUMP},
+    strong::context::NodeContext,
     transport::{Caller, rpc::NodeInfo},
-    types::text::format_list,
+    types::{ids::INDEX_BUMP, text::format_list},
     why::warnings::WarningKind,
 };
 

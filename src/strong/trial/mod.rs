@@ -59,8 +59,8 @@ use crate::{
     machine::clone_check::Fidelity,
     runtime::{Runtime, watchdog::run_user_code},
     strong::{
+        backpressure::proposal_queue::{InflightBatch, ProposalQueue},
         context::NodeContext,
-        shared::proposal_queue::{InflightBatch, ProposalQueue},
     },
     telemetry::metric,
     types::{

@@ -19,8 +19,8 @@ use tokio::sync::MutexGuard;
 use crate::{
     runtime::{Instant, Runtime},
     strong::{
+        backpressure::proposal_queue::InflightBatch,
         context::{NodeContext, liveness::last_quorum_ack},
-        shared::proposal_queue::InflightBatch,
     },
 };
 

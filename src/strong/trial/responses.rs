@@ -35,8 +35,8 @@ use crate::{
     runtime::Runtime,
     schema::app_schema::AppSchema,
     strong::{
+        backpressure::proposal_queue::{BatchResult, InflightBatch},
         context::NodeContext,
-        shared::proposal_queue::{BatchResult, InflightBatch},
     },
     why::warnings::{WarningKind, Warnings},
 };

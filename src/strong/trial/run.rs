@@ -25,11 +25,9 @@ use crate::{
     machine::erased::MachineVtable,
     runtime::{Instant, Runtime, watchdog::run_user_code},
     strong::{
+        backpressure::proposal_queue::{InflightBatch, is_command},
         context::NodeContext,
-        shared::{
-            proposal_queue::{InflightBatch, is_command},
-            stats::apply_progress::RunningCall,
-        },
+        stats::apply_progress::RunningCall,
     },
     types::{
         ids::{NodeId, Term},

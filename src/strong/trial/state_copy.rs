@@ -21,8 +21,9 @@ use crate::{
     },
     runtime::{Runtime, panics::catch_unwind, test_hooks::dry_run::as_dry_run},
     strong::{
+        backpressure::proposal_queue::BatchResult,
         raft::state::{ReplicatedState, SharedState},
-        shared::{proposal_queue::BatchResult, stats::apply_progress::RunningCall},
+        stats::apply_progress::RunningCall,
     },
     types::{ids::LogId, text::printable, time::Time},
 };

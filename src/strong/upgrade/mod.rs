@@ -9,8 +9,8 @@ mod releases;
 use std::sync::Arc;
 
 use super::{
-    context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier, schemas::SchemaChecker,
-    shared::proposal_queue::ProposalQueue, split_brain::fence::SplitBrainFence,
+    backpressure::proposal_queue::ProposalQueue, context::NodeContext, probe::Prober,
+    read_index::barrier::ReadBarrier, schemas::SchemaChecker, split_brain::fence::SplitBrainFence,
 };
 use crate::runtime::Runtime;
 

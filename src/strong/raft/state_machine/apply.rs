@@ -28,7 +28,7 @@ use crate::{
             state::EntryResult,
             types::{RaftPayload, TypeConfig, log_id_from_raft},
         },
-        shared::slow_code::{self, ApplyTiming},
+        stats::slow_code::{self, ApplyTiming},
     },
     types::{
         ids::{LogId, LogIndex},

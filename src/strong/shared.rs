@@ -1,25 +1,13 @@
-//! The bookkeeping that the openraft adapters and the services share.
-//!
-//! This is the lowest layer of strong mode. Nothing here imports another part of it.
-
-pub(super) mod change_buffer;
-pub(super) mod clock;
-pub(super) mod compaction;
-pub(super) mod leader_silence;
-pub(super) mod lines;
-pub(super) mod proposal_queue;
-pub(super) mod scoped_task;
-pub(super) mod slow_code;
-pub(super) mod stale_entries;
-pub(super) mod stats;
-pub(super) mod uptime;
-pub(super) mod watch_registry;
+//! The objects that the openraft adapters and the services share.
 
 use std::{sync::Arc, time::Duration};
 
-use self::{
-    change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction,
-    leader_silence::LeaderSilence, stale_entries::StaleEntries, stats::NodeStats, uptime::Uptime,
+use super::{
+    backpressure::compaction::Compaction,
+    clock::{ClusterClock, stale_entries::StaleEntries},
+    leader_silence::LeaderSilence,
+    stats::{NodeStats, uptime::Uptime},
+    waiting::change_buffer::ChangeBuffer,
 };
 use crate::{
     config::Config, runtime::Runtime, state_checks::state_hash::StateHashes, storage::SnapshotFile,
@@ -28,10 +16,6 @@ use crate::{
 
 /// The polling interval while waiting for another node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The least that the log index jumps in a restore or a forced recovery. A stored log may have
-/// jumped by exactly this much.
-pub(super) const INDEX_BUMP: u64 = 1_000_000_000;
 
 /// The objects that both the apply loop and the services use. They are created before Raft starts,
 /// because starting it replays the log.

@@ -33,7 +33,7 @@ mod tests {
     use crate::{
         error::ErrorCode,
         runtime::TokioRuntime,
-        strong::shared::{stats::NodeStats, uptime::Uptime},
+        strong::stats::{NodeStats, uptime::Uptime},
     };
 
     #[test]

@@ -12,6 +12,8 @@
 //!   normal speed, so one wrong clock is harmless even while another member is down.
 //! - Until a majority has been sampled, it continues from the last entry's timestamp.
 
+pub(super) mod stale_entries;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

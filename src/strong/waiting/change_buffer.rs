@@ -16,7 +16,6 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::INDEX_BUMP;
 use crate::{
     command::{
         applier::Outcome,
@@ -27,7 +26,10 @@ use crate::{
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
     status::watch::{AppliedCommand, ChangeBackfill, PAGE_BYTES},
-    types::{ids::LogIndex, time::Time},
+    types::{
+        ids::{INDEX_BUMP, LogIndex},
+        time::Time,
+    },
 };
 
 /// The estimated memory overhead of one entry.

@@ -13,6 +13,8 @@ pub(crate) mod flight_recorder;
 mod index_ages;
 pub(crate) mod lag;
 mod replaying_peers;
+pub(super) mod slow_code;
+pub(super) mod uptime;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,8 +38,8 @@ use self::{
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
     lag::LagTracker,
     replaying_peers::ReplayingPeers,
+    uptime::Uptime,
 };
-use super::uptime::Uptime;
 use crate::{
     error::{CodedError, ErrorCode},
     runtime::{

@@ -1,7 +1,7 @@
 //! Decides how much work Raft may have, and when the leader is overloaded.
 //!
 //! The [`Window`] has two limits. The one in commands follows the speed of `apply`; see
-//! [`ApplyWindow`](crate::strong::shared::stats::apply_window::ApplyWindow). The one in bytes
+//! [`ApplyWindow`](crate::strong::stats::apply_window::ApplyWindow). The one in bytes
 //! follows the rate at which entries commit, which a thin link or a slow disk limits.
 //!
 //! Both are estimates, so a full window only delays writes. An overload is proven once a window's
@@ -24,7 +24,7 @@ use std::{
 use super::lanes::Order;
 use crate::{
     command::proposal::Proposal,
-    strong::shared::stats::apply_window::{Pace, WORK_MAX},
+    strong::stats::apply_window::{Pace, WORK_MAX},
 };
 
 /// How long the bytes in the window take to commit. This includes the fsync and the round trip, so

@@ -46,7 +46,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    strong::shared::stats::apply_window::Pace,
+    strong::stats::apply_window::Pace,
     types::{ids::LogId, time::Time},
 };
 
