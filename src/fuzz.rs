@@ -36,9 +36,10 @@ use crate::{
         },
     },
     error::Error,
+    json::UnsafeIntegers,
     machine::{StateMachine, erased::TypedMachine},
     node::offline::inspect::BackupSummary,
-    schema::{Schema, json::UnsafeIntegers},
+    schema::Schema,
     status::{
         strong::Status,
         watch::{AppliedCommand, ChangeBackfill, WatchEvent},

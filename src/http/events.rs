@@ -24,9 +24,9 @@ use super::{
 use crate::{
     error::Error,
     handle::{backend::decode_query_result, watch::Watch},
+    json::{Integers, Method},
     machine::StateMachine,
     runtime::sync::Mutex,
-    schema::json::{Integers, Method},
     status::watch::WatchEvent,
 };
 

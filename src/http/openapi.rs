@@ -4,8 +4,9 @@ use serde_json::{Map, Value, json};
 
 use super::{Action, Api};
 use crate::{
+    json::{ComponentId, Components, Method, Signatures},
     machine::StateMachine,
-    schema::json::{ComponentId, Components, Method, Signatures, pascal_case},
+    types::text::pascal_case,
 };
 
 const DESCRIPTION: &str = "Send a unique Idempotency-Key with each command. After 502, 503, 504 or \

@@ -544,15 +544,15 @@ impl Schema {
 }
 
 /// An integer or floating-point type.
-pub(super) struct NumericType {
+pub(crate) struct NumericType {
     /// The first letter of the type's name: `u`, `i` or `f`.
-    pub(super) kind: char,
-    pub(super) bits: u32,
-    pub(super) allows_zero: bool,
+    pub(crate) kind: char,
+    pub(crate) bits: u32,
+    pub(crate) allows_zero: bool,
 }
 
 /// Parses a type name such as `f64` or `nonzero u8`.
-pub(super) fn parse_numeric_type(name: &str) -> Option<NumericType> {
+pub(crate) fn parse_numeric_type(name: &str) -> Option<NumericType> {
     let (plain, allows_zero) = match name.split_once(' ') {
         Some(("nonzero", plain)) => (plain, false),
         _ => (name, true),

@@ -20,13 +20,12 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     Field, NameIndex, Schema, Type,
     app_schema::to_bytes,
-    json::pascal_case,
     probe::{
         PathStep, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
         TypeProbeResult, UNIT_VARIANT_VISITOR, option_content,
     },
 };
-use crate::runtime::panics::catch_unwind;
+use crate::{runtime::panics::catch_unwind, types::text::pascal_case};
 
 /// A name that no real field or variant has.
 pub(super) const UNKNOWN_NAME: &str = "\0";
@@ -112,14 +111,14 @@ impl Schema {
     /// and a variant such as `Ok(())` from a unit variant.
     ///
     /// The result must not be compared with a stored schema.
-    pub(super) fn exact<T: DeserializeOwned>() -> Self {
+    pub(crate) fn exact<T: DeserializeOwned>() -> Self {
         SchemaTracer::new(&probe_at::<T>, Purpose::Exact).trace()
     }
 
     /// Like [`exact`](Self::exact), but names the formats of strings, and gives each type the same
     /// name in all four schemas.
     #[cfg(feature = "http")]
-    pub(super) fn for_openapi<A, B, C, D>() -> [Self; 4]
+    pub(crate) fn for_openapi<A, B, C, D>() -> [Self; 4]
     where
         A: DeserializeOwned,
         B: DeserializeOwned,
@@ -228,7 +227,7 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
 }
 
 /// Returns the variants of `T` whose sample matches. The name is empty if `T` is not an enum.
-pub(super) fn matching_variants<T: DeserializeOwned>(is_match: fn(&T) -> bool) -> BTreeSet<String> {
+pub(crate) fn matching_variants<T: DeserializeOwned>(is_match: fn(&T) -> bool) -> BTreeSet<String> {
     let names = RefCell::new(BTreeSet::new());
     let deserialize_root = |state: &mut TracerState, path: &[PathStep]| {
         if deserialize_at::<T>(state, path).is_some_and(|value| is_match(&value)) {

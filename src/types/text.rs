@@ -63,6 +63,23 @@ pub(crate) fn format_optional(value: Option<impl Display>) -> String {
     value.map_or_else(|| "none".into(), |value| value.to_string())
 }
 
+/// Returns the name under which `#[state_machine]` stores a method.
+pub(crate) fn pascal_case(name: &str) -> String {
+    let letters = name.split('_').flat_map(str::char_indices);
+    letters.map(|(at, letter)| if at == 0 { letter.to_ascii_uppercase() } else { letter }).collect()
+}
+
+pub(crate) fn snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !snake.is_empty() {
+            snake.push('_');
+        }
+        snake.push(letter.to_ascii_lowercase());
+    }
+    snake
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

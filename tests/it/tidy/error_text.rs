@@ -31,8 +31,8 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/strong/context/cluster_view.rs", "addresses"),
     ("src/transport/tls/access.rs", "names in certificates"),
     ("src/transport/tls/files.rs", "PEM"),
-    ("src/schema/json/mod.rs", "JSON"),
-    ("src/schema/json/json_schema.rs", "names of types"),
+    ("src/json/mod.rs", "JSON"),
+    ("src/json/json_schema.rs", "names of types"),
 ];
 
 /// The `str` methods that inspect a string's content.

@@ -2,10 +2,11 @@
 //!
 //! The oldest data has no schema, so everything here also works with the default one.
 
-use super::{results, snake_case, variant_content};
+use super::{results, variant_content};
 use crate::{
     encoding::payload,
     schema::{Schema, Type},
+    types::text::snake_case,
 };
 
 impl Schema {

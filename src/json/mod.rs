@@ -32,8 +32,11 @@ use self::{
     arguments::{Argument, Conversion, Format, object_entries},
     document::Document,
 };
-use super::{Field, NameIndex, Schema, Type, trace::matching_variants, value::sanitize_name};
-use crate::encoding::payload::to_msgpack;
+use crate::{
+    encoding::payload::to_msgpack,
+    schema::{Field, NameIndex, Schema, Type, trace::matching_variants, value::sanitize_name},
+    types::text::{pascal_case, snake_case},
+};
 
 /// The commands of a state machine, or its queries. The default stands for unknown types.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -331,23 +334,6 @@ fn base_name(name: &str) -> &str {
 fn variant_content<'a>(json: &'a str, variant: &str) -> Option<&'a str> {
     let content = json.strip_prefix("{\"")?.strip_prefix(variant)?.strip_prefix("\":")?;
     Some(serde_json::from_str::<&RawValue>(content.strip_suffix('}')?).ok()?.get())
-}
-
-/// Returns the name under which `#[state_machine]` stores a method.
-pub(crate) fn pascal_case(name: &str) -> String {
-    let letters = name.split('_').flat_map(str::char_indices);
-    letters.map(|(at, letter)| if at == 0 { letter.to_ascii_uppercase() } else { letter }).collect()
-}
-
-pub(crate) fn snake_case(name: &str) -> String {
-    let mut snake = String::new();
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() && !snake.is_empty() {
-            snake.push('_');
-        }
-        snake.push(letter.to_ascii_lowercase());
-    }
-    snake
 }
 
 /// Formats untrusted names for an error message.
