@@ -4,7 +4,7 @@
 //! hold a hash of the final state, which is checked once. Either can make the replay run again.
 
 use super::{
-    log::{FinalStateHash, LogMetadata, OperationLogEntry, RecoveredLog},
+    log::{FinalStateHash, LoadedLog, LogMetadata, OperationLogEntry},
     protocol::{ProtocolError, ProtocolState},
 };
 use crate::state_checks::divergence::DIVERGED;
@@ -46,9 +46,9 @@ impl ReplayAttempts {
     /// Builds up to `3820a58` did not log the initial application version. It is inferred by
     /// replaying with successively older versions until the recorded responses match. If they never
     /// do, the last replay returns to the running `app_version`.
-    pub(super) fn new(recovered: &RecoveredLog, has_snapshot: bool, app_version: u32) -> Self {
-        let logged_version = recovered.metadata.initial_app_version;
-        let is_new = recovered.is_new() && !has_snapshot;
+    pub(super) fn new(loaded: &LoadedLog, has_snapshot: bool, app_version: u32) -> Self {
+        let logged_version = loaded.metadata.initial_app_version;
+        let is_new = loaded.is_new() && !has_snapshot;
 
         let mut versions_to_try = Vec::new();
         if logged_version.is_none() && !is_new {

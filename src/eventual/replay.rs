@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{
-    startup::Recovered,
+    startup::Loaded,
     store::{
         ProtocolStore,
         snapshot_file::{self as snapshot, position_of},
@@ -19,7 +19,7 @@ use crate::{
     types::ids::LogId,
 };
 
-impl Recovered {
+impl Loaded {
     fn is_in_snapshot(&self, position: LogId) -> bool {
         self.snapshot.as_ref().is_some_and(|file| file.meta.last >= Some(position))
     }

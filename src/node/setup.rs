@@ -391,7 +391,7 @@ impl NodeSetup {
                 Ok::<_, StartError>((found, markers::pending_restore(&*disk)?))
             })
         };
-        let found = found.await.map_err(|e| StartError::io("recover", e))??;
+        let found = found.await.map_err(|e| StartError::io("load the data directory", e))??;
         let ((identity, is_new), interrupted_restore) = found;
 
         if !is_new && interrupted_restore.is_none() {

@@ -8,7 +8,7 @@
 //! | Log and vote | [`LogStore`] | [`open_log`] | [`MemoryLog`], [`SteppedLog`] |
 //! | Snapshots, backups and [`Identity`] | [`Disk`] | [`OsDisk`] | [`MemoryDisk`] |
 //!
-//! Corruption is reported as an error that identifies the file. The only data that recovery
+//! Corruption is reported as an error that identifies the file. The only data that loading
 //! discards is an unacknowledged torn write at the end of the log, which is truncated and reported.
 //!
 //! This layer treats payloads as opaque and is independent of openraft. Its callers decide when to

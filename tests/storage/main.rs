@@ -1,4 +1,4 @@
-//! Tests the on-disk log with both engines: durability, crash recovery and corruption detection.
+//! Tests the on-disk log with both engines: durability, crashes and corruption detection.
 //!
 //! `cfg(test)` always holds in this crate. Stating it on each module tells clippy that helper
 //! functions may use `unwrap` too.

@@ -1,4 +1,4 @@
-//! Tests recovery from truncated or missing log files.
+//! Tests opening a log with truncated or missing files.
 
 use std::{
     fs::{self, OpenOptions},
@@ -35,9 +35,9 @@ fn truncating_acknowledged_data_is_corruption() {
 }
 
 /// After a power failure, the tail may be torn and the durable watermark may be stale. The
-/// recovered log must be a prefix of the writes, and must accept further appends.
+/// loaded log must be a prefix of the writes, and must accept further appends.
 #[test]
-fn unacknowledged_torn_tail_recovers_to_prefix() {
+fn unacknowledged_torn_tail_loads_as_prefix() {
     let mut rng = seeded_rng("torn_tail", 4);
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let acked = [Step::Append((0..8).map(|i| record(1, i, 20)).collect())];

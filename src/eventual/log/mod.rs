@@ -18,7 +18,7 @@
 //!   value and grow by random steps, so this also holds if the disk is lost or rolled back to an
 //!   older copy.
 
-pub(crate) mod recovery;
+pub(crate) mod load;
 pub(super) mod response;
 pub(crate) mod revocation_feed;
 mod revocation_log;
@@ -283,9 +283,9 @@ impl OperationLogEntry {
     }
 }
 
-/// The state recovered from the log.
+/// The state loaded from the log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecoveredLog {
+pub(crate) struct LoadedLog {
     /// The new incarnation.
     pub(crate) incarnation: u64,
     /// The previous incarnation, or 0 if there was none.
@@ -334,13 +334,13 @@ struct OperationLogState {
     purge_points: VecDeque<PurgePoint>,
     /// Index of the first entry.
     first_index: u64,
-    /// The total size of the entries that were recovered at startup or appended since.
+    /// The total size of the entries that were loaded at startup or appended since.
     end_offset: u64,
     /// The part of `end_offset` that has been purged.
     first_offset: u64,
     /// The estimated size of the operations appended since the last purge.
     bytes_since_purge: u64,
-    /// The number of ceilings that were recovered at startup or appended since.
+    /// The number of ceilings that were loaded at startup or appended since.
     ceiling_count: u64,
 }
 
@@ -355,7 +355,7 @@ struct PurgePoint {
 }
 
 impl OperationLogState {
-    /// Accounts for an appended or recovered entry, and records it as a possible purge point.
+    /// Accounts for an appended or loaded entry, and records it as a possible purge point.
     fn track_entry(&mut self, record: &Record, entry: &OperationLogEntry) {
         self.end_offset += record.payload.len() as u64;
         if matches!(entry, OperationLogEntry::Ceiling(_)) {
@@ -420,7 +420,7 @@ const PURGE_ENTRIES_MIN: usize = 256;
 /// Once the log has grown by this much, even a few operations are worth a purge.
 const PURGE_BYTES_MIN: u64 = 64 << 10;
 
-impl RecoveredLog {
+impl LoadedLog {
     /// Returns whether the log holds no operations, and no metadata other than the initial
     /// application version and the cluster ID.
     pub(crate) fn is_new(&self) -> bool {
@@ -441,7 +441,7 @@ impl RecoveredLog {
 }
 
 impl OperationLog {
-    /// Recovers the log and starts a new incarnation. `random` must be a random number below 2^63,
+    /// Loads the log and starts a new incarnation. `random` must be a random number below 2^63,
     /// and `app_version` is the running application version.
     ///
     /// # Errors
@@ -451,10 +451,10 @@ impl OperationLog {
         node: NodeId,
         random: u64,
         app_version: u32,
-    ) -> io::Result<(Self, RecoveredLog)> {
-        let (mut state, recovered) = recovery::recover(&*store, node, random)?;
-        let incarnation = recovered.incarnation;
-        state.metadata = recovered.metadata.clone();
+    ) -> io::Result<(Self, LoadedLog)> {
+        let (mut state, loaded) = load::load(&*store, node, random)?;
+        let incarnation = loaded.incarnation;
+        state.metadata = loaded.metadata.clone();
         let author = ReplicaId { node, incarnation };
         let since_incarnation = *state.responses_complete_since.get_or_insert(incarnation);
         let log = Self { store, author, app_version, state: Mutex::new(state) };
@@ -466,7 +466,7 @@ impl OperationLog {
             ],
             ignore_flush_result(),
         );
-        Ok((log, recovered))
+        Ok((log, loaded))
     }
 
     /// Appends locally accepted operations and their responses. An empty append is a barrier that
@@ -520,7 +520,7 @@ impl OperationLog {
         state.end_offset - state.first_offset
     }
 
-    /// Returns the number of ceilings that were recovered at startup or appended since. Unlike
+    /// Returns the number of ceilings that were loaded at startup or appended since. Unlike
     /// other entries, they accumulate even on an idle node.
     pub(crate) fn ceiling_count(&self) -> u64 {
         self.state().ceiling_count
@@ -724,7 +724,7 @@ mod tests {
         }
     }
 
-    fn open(store: &MemoryLog) -> (OperationLog, RecoveredLog) {
+    fn open(store: &MemoryLog) -> (OperationLog, LoadedLog) {
         OperationLog::open(Arc::new(store.clone()), 1, 7, 0).unwrap()
     }
 
@@ -732,21 +732,18 @@ mod tests {
     #[test]
     fn restart_after_crash_starts_new_incarnation() {
         let store = MemoryLog::new();
-        let (log, recovered) = open(&store);
-        assert_eq!(recovered.incarnation, 7);
+        let (log, loaded) = open(&store);
+        assert_eq!(loaded.incarnation, 7);
         let response = TentativeResponse::from_outcome(&Outcome::Expired);
         log.append(vec![operation(1)], vec![response.clone()], Box::new(drop));
         log.save_ceiling(HlcTimestamp(50), Box::new(drop));
         store.pause();
         log.append(vec![operation(2)], Vec::new(), Box::new(drop));
-        let (_, recovered) = open(&store.crash());
-        assert_eq!(
-            (recovered.incarnation > 7, recovered.metadata.ceiling),
-            (true, HlcTimestamp(50))
-        );
+        let (_, loaded) = open(&store.crash());
+        assert_eq!((loaded.incarnation > 7, loaded.metadata.ceiling), (true, HlcTimestamp(50)));
         let logged = LoggedResponse { response, app_version: Some(0) };
-        assert_eq!(recovered.responses, [((operation(1).author, 1), logged)].into());
-        assert_eq!(recovered.operations, [operation(1)]);
+        assert_eq!(loaded.responses, [((operation(1).author, 1), logged)].into());
+        assert_eq!(loaded.operations, [operation(1)]);
     }
 
     /// If a rolled-back data directory reused an incarnation, peers would drop its newly
@@ -760,8 +757,8 @@ mod tests {
         for random in 0..100 {
             older = older.crash();
             let copy = older.crash();
-            let (_, recovered) = OperationLog::open(Arc::new(copy), 1, random * 7_919, 0).unwrap();
-            assert!(incarnations.insert(recovered.incarnation), "{}", recovered.incarnation);
+            let (_, loaded) = OperationLog::open(Arc::new(copy), 1, random * 7_919, 0).unwrap();
+            assert!(incarnations.insert(loaded.incarnation), "{}", loaded.incarnation);
         }
     }
 
@@ -772,9 +769,9 @@ mod tests {
         let operations = VersionVector::from([(operation(1).author, 1)]);
         log.save_replicated_on_rivals(Some(&operations), &operations);
 
-        let (log, recovered) = open(&store.crash());
+        let (log, loaded) = open(&store.crash());
         assert_eq!(log.known_replicated(), operations);
-        assert!(!recovered.metadata.is_excluded() && log.replicated_at_exclusion().is_empty());
+        assert!(!loaded.metadata.is_excluded() && log.replicated_at_exclusion().is_empty());
     }
 
     #[test]
@@ -809,7 +806,7 @@ mod tests {
         log.save_metadata(OperationLogEntry::ClusterId(9), Box::new(drop));
         log.append((1..=305).map(operation).collect(), Vec::new(), Box::new(drop));
         log.purge(&VersionVector::from([(operation(1).author, 303)]));
-        let (log, recovered) = open(&store.crash());
+        let (log, loaded) = open(&store.crash());
         let metadata = LogMetadata {
             ceiling: HlcTimestamp(50),
             finality,
@@ -817,11 +814,11 @@ mod tests {
             cluster_id: 9,
             ..LogMetadata::default()
         };
-        assert_eq!((recovered.incarnation > 7, recovered.metadata), (true, metadata));
+        assert_eq!((loaded.incarnation > 7, loaded.metadata), (true, metadata));
         let author = operation(1).author;
         assert!(log.with_revocations(|feed, outbox| {
             feed.get(author, 1).and(outbox.get(author, 1)).is_some()
         }));
-        assert_eq!(recovered.operations, [operation(304), operation(305)]);
+        assert_eq!(loaded.operations, [operation(304), operation(305)]);
     }
 }

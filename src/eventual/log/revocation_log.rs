@@ -301,16 +301,16 @@ mod tests {
         assert_eq!((state.feed.len(), state.outbox.iter().len()), (256 + 10, 256 + 10));
         assert!(state.outbox.is_unknown(AUTHOR, 744) && !state.outbox.is_unknown(AUTHOR, 745));
 
-        let mut recovered = RevocationFeed::default();
+        let mut loaded = RevocationFeed::default();
         for notice in state.feed.iter().chain(state.feed.iter()) {
-            recovered.insert(notice.clone());
+            loaded.insert(notice.clone());
         }
-        recovered.start_run(7);
-        assert!(recovered.may_have_evicted(AUTHOR.node, HlcTimestamp(744)));
-        assert_eq!(recovered.read_after(743, 1).unwrap_err().note(), Some(&Note::ResumeFrom(744)));
-        assert!(recovered.read_after(0, 1).is_err());
-        assert_eq!(recovered.read_after(744, 1).unwrap()[0].sequence, 745);
-        assert_eq!(std::iter::from_fn(|| recovered.evict_if_too_large()).count(), 10);
+        loaded.start_run(7);
+        assert!(loaded.may_have_evicted(AUTHOR.node, HlcTimestamp(744)));
+        assert_eq!(loaded.read_after(743, 1).unwrap_err().note(), Some(&Note::ResumeFrom(744)));
+        assert!(loaded.read_after(0, 1).is_err());
+        assert_eq!(loaded.read_after(744, 1).unwrap()[0].sequence, 745);
+        assert_eq!(std::iter::from_fn(|| loaded.evict_if_too_large()).count(), 10);
     }
 
     #[test]
@@ -329,10 +329,10 @@ mod tests {
         // The latest notices can be read again, also after a restart.
         ack(&mut state, 30, &version_vector);
         assert_eq!((state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20), (8, 0));
-        let mut recovered = RevocationFeed::default();
-        state.feed.iter().for_each(|notice| recovered.insert(notice.clone()));
-        recovered.start_run(7);
-        for feed in [&state.feed, &recovered] {
+        let mut loaded = RevocationFeed::default();
+        state.feed.iter().for_each(|notice| loaded.insert(notice.clone()));
+        loaded.start_run(7);
+        for feed in [&state.feed, &loaded] {
             assert_eq!(feed.read_after(22, 1).unwrap()[0].command.len(), 1 << 20);
             assert_eq!(feed.read_after(21, 1).unwrap_err().note(), Some(&Note::ResumeFrom(22)));
             assert_eq!(feed.read_after(0, 1).unwrap_err().note(), Some(&Note::ResumeFrom(22)));
@@ -341,8 +341,8 @@ mod tests {
         assert!(!state.outbox.is_unknown(AUTHOR, 1), "nothing was evicted");
 
         // The notices without commands do not count when they are acknowledged again.
-        recovered.ack(30);
-        assert!(!recovered.has_commands_to_drop());
+        loaded.ack(30);
+        assert!(!loaded.has_commands_to_drop());
     }
 
     /// Only the feed's size tells that notices were evicted because of their number.

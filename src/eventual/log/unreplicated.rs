@@ -10,7 +10,7 @@ use std::{fmt, path::Path};
 use bytes::Bytes;
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
-use super::{Operation, RecoveredLog, recovery, response::TentativeResponse};
+use super::{LoadedLog, Operation, load, response::TentativeResponse};
 use crate::{
     command::{
         applier::Outcome,
@@ -142,8 +142,8 @@ pub fn unreplicated_writes(
 fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
     // The 0 would seed the node's next incarnation (run). It is irrelevant here, because the node
     // does not start.
-    let (_, RecoveredLog { metadata, operations, mut responses, previous_incarnation, .. }) =
-        recovery::recover(log, node, 0)?;
+    let (_, LoadedLog { metadata, operations, mut responses, previous_incarnation, .. }) =
+        load::load(log, node, 0)?;
     let last_run = ReplicaId { node, incarnation: previous_incarnation };
     let is_replicated = |operation: &Operation| match &metadata.replicated_at_exclusion {
         Some(replicated) => {
@@ -154,7 +154,7 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
         None => {
             operation.timestamp <= metadata.finality.final_up_to
                 || operation.author.node != node
-                || recovery::are_of_different_disks(operation.author, last_run)
+                || load::are_of_different_disks(operation.author, last_run)
         }
     };
 

@@ -134,7 +134,7 @@ impl ArrivalLog {
         merge_into(&mut self.compacted_vector, covered.clone());
     }
 
-    /// Lets operations that are in both the snapshot and the recovered log be sent individually.
+    /// Lets operations that are in both the snapshot and the loaded log be sent individually.
     /// That spares peers a snapshot, which would hide whether their responses were revoked.
     pub(super) fn lower_compacted_vector(&mut self, logged: &[Operation]) {
         // The first and last sequence numbers of each author's last gapless run.

@@ -37,11 +37,11 @@ mod clock_skew;
 mod finality;
 pub(super) mod history_summary;
 mod joining;
+mod load;
 pub(super) mod peer;
 mod peer_table;
 mod peer_tracking;
 mod rebuild;
-mod recovery;
 mod state_hashes;
 pub(super) mod tentative_log;
 #[cfg(test)]
@@ -142,7 +142,7 @@ pub(crate) struct MergeCost {
 /// Where the operations to insert come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationSource {
-    /// This node's log, during recovery.
+    /// This node's log, while it is loaded at startup.
     Log,
     Peer,
 }
@@ -187,7 +187,7 @@ pub(crate) struct ProtocolState {
     /// The previous incarnation according to this disk, or 0 on a new disk.
     previous_incarnation: u64,
     /// The operations that this disk had at startup.
-    recovered_vector: VersionVector,
+    loaded_vector: VersionVector,
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: PeerTable,

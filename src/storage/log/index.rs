@@ -1,6 +1,6 @@
 //! The in-memory index of the write-ahead log, which maps entries to their locations on disk.
 //!
-//! The index is built during recovery, and updated as records are written. An entry is *live*
+//! The index is built while the log is loaded, and updated as records are written. An entry is *live*
 //! unless it has been truncated or purged.
 //!
 //! Positions increase with the entry index, because the replacement for a truncated entry is

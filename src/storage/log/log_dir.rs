@@ -156,7 +156,7 @@ impl LogDir {
     }
 
     /// Completes the opening of an existing log, which is verified and durable up to `watermark`.
-    pub(crate) fn finish_recovery(&self, watermark: u64) -> io::Result<()> {
+    pub(crate) fn finish_opening(&self, watermark: u64) -> io::Result<()> {
         if self.watermark == UNKNOWN_WATERMARK {
             let file = self.dir.join(WATERMARK_FILE);
             tracing::warn!(

@@ -1,4 +1,4 @@
-//! The record format of the write-ahead log, and its replay during recovery.
+//! The record format of the write-ahead log, and its replay at startup.
 //!
 //! The log is a single stream of records that spans all segments. Each record has this layout, with
 //! little-endian integers:
@@ -16,7 +16,7 @@
 //! never all zeros, which distinguishes it from preallocated space. Decoding borrows from its
 //! input, so a corrupt length cannot cause a huge allocation.
 //!
-//! The durable position lets recovery tell corruption from a torn write: an invalid record cannot
+//! The durable position lets the replay tell corruption from a torn write: an invalid record cannot
 //! be torn if a later record states that it had already been fsynced.
 
 use bytes::Bytes;
@@ -262,7 +262,7 @@ pub(crate) fn decode(bytes: &[u8], position: u64) -> Result<DecodedRecord, Strin
     if position > POSITION_MAX {
         return Err("the log position is out of range".into());
     }
-    // Do this cheap check before the checksum: after a torn record, recovery tries every offset.
+    // Do this cheap check before the checksum: after a torn record, replay tries every offset.
     if raw.durable_position > position {
         return Err("the record does not belong at this position".into());
     }
@@ -322,7 +322,7 @@ pub(super) fn unchecked_durable_position(bytes: &[u8]) -> Option<u64> {
     bytes.get(8..)?.first_chunk().map(|durable| u64::from_le_bytes(*durable))
 }
 
-/// Rebuilds the log state during recovery, and checks that the records are consistent.
+/// Rebuilds the log state at startup, and checks that the records are consistent.
 #[derive(Default)]
 pub(crate) struct WalReplay {
     pub(crate) state: LogState,

@@ -1,9 +1,9 @@
 //! Scans a corrupt write-ahead log, and repairs it in place.
 //!
-//! Unlike normal recovery, [`WalRepair`] continues past corruption. A record's checksum covers its
+//! Unlike a normal load, [`WalRepair`] continues past corruption. A record's checksum covers its
 //! position, so the scan can resynchronize at the next intact record. It collects the intact
 //! entries and the first corrupt range. [`CorruptRange`] builds the replacement for that range, and
-//! normal recovery afterwards decides whether the log is usable.
+//! normal load afterwards decides whether the log is usable.
 //!
 //! A corrupt range's [`Anchor`] is the first entry ID after it, which shows which entries were
 //! lost.
@@ -246,7 +246,7 @@ impl RepairScan {
                 continue;
             }
 
-            // Leave a torn tail to normal recovery.
+            // Leave a torn tail to the normal load.
             if (InvalidRecord { segment_bytes: bytes, offset, used_bytes, start_position })
                 .corruption_evidence(watermark)
                 .is_none()

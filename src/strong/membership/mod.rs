@@ -9,15 +9,15 @@
 //!
 //! | Mishap | Evidence | Who decides | Recorded in | Tests in `tests/it/` |
 //! |---|---|---|---|---|
-//! | Empty disk | The disk ID differs from the recorded one | The node rejects the handshake. The leader replaces a replica under a new ID ([`claim`]). | `identity` | `recovery/lost_disk.rs`, `membership/replicas/healing.rs` |
+//! | Empty disk | The disk ID differs from the recorded one | The node rejects the handshake. The leader replaces a replica under a new ID ([`claim`]). | `identity` | `failures/lost_disk.rs`, `membership/replicas/healing.rs` |
 //! | Wrong data path | A second empty disk while another is recent | The leader defers the [`claim`] | `healed` | `membership/replicas/recent_disks.rs` |
 //! | Replaced volume returns | Its node ID was removed | The node stops on its peers' word (`health::fail_stop`) | The log and snapshots | `membership/replicas/healing.rs` |
-//! | Rollback | An older incarnation, or acknowledged entries are missing | Peers reject the incarnation (`addresses::tracker`), and the leader stops the member (`raft::match_index`) | `belonging` counts the starts | `recovery/disk_rollback.rs` |
+//! | Rollback | An older incarnation, or acknowledged entries are missing | Peers reject the incarnation (`addresses::tracker`), and the leader stops the member (`raft::match_index`) | `belonging` counts the starts | `failures/disk_rollback.rs` |
 //! | Copy | One disk ID responds with two incarnations | Peers reject the copy (`addresses::tracker`), and it stops itself (`health::copy_check`) | `copied` | `membership/copies.rs` |
 //! | Move | A newer incarnation at a new address, and silence at the old one | Each peer verifies it, and the leader commits it (`addresses::tracker`) | `moved`, and the membership | `membership/address_change.rs` |
-//! | Reused address | Another node, disk or cluster ID responds | The handshake fails, or the caller discards the response (`Prober::probe_member`) | Nothing | `membership/replicas/guards.rs`, `recovery/two_clusters.rs` |
-//! | Second cluster on empty disks | A caller of another cluster expects another disk | The new cluster fences itself (`split_brain::guard`) | `fenced` | `recovery/split_brain.rs` |
-//! | Second cluster by forced recovery | The original cluster has a leader | Both sides ([`split_brain`](super::split_brain)) | `former` | `recovery/split_brain.rs` |
+//! | Reused address | Another node, disk or cluster ID responds | The handshake fails, or the caller discards the response (`Prober::probe_member`) | Nothing | `membership/replicas/guards.rs`, `failures/two_clusters.rs` |
+//! | Second cluster on empty disks | A caller of another cluster expects another disk | The new cluster fences itself (`split_brain::guard`) | `fenced` | `failures/split_brain.rs` |
+//! | Second cluster by forced recovery | The original cluster has a leader | Both sides ([`split_brain`](super::split_brain)) | `former` | `failures/split_brain.rs` |
 
 pub(crate) mod admin;
 mod claim;

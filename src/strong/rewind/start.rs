@@ -12,7 +12,7 @@ use crate::{
     machine::{erased::catch_panic, table::with_normalized_rows},
     runtime::TokioRuntime,
     storage::backup::{self, VerifiedBackup},
-    strong::{raft::types::decode_membership, recovery::SavedState},
+    strong::{load::SavedState, raft::types::decode_membership},
     types::{ids::LogId, text::format_list},
 };
 

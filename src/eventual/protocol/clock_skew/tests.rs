@@ -7,7 +7,7 @@ use crate::{
     },
     encoding::{codec, payload::Encoding},
     eventual::{
-        log::{LogMetadata, RecoveredLog},
+        log::{LoadedLog, LogMetadata},
         protocol::{
             ProtocolConfig, ProtocolState,
             backlog::Volume,
@@ -54,7 +54,7 @@ fn applier() -> Applier {
 fn restarted_node(wall_ms: u64) -> ProtocolState {
     let metadata =
         LogMetadata { ceiling: HlcTimestamp::from_wall_ms(NOW), ..LogMetadata::default() };
-    let recovered = RecoveredLog { incarnation: 2, metadata, ..RecoveredLog::default() };
+    let loaded = LoadedLog { incarnation: 2, metadata, ..LoadedLog::default() };
     let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(100),
         clock_skew_max_ms: 500,
@@ -62,7 +62,7 @@ fn restarted_node(wall_ms: u64) -> ProtocolState {
     };
     let initial = (AppliedState { applier: applier(), op_count: 0 }, FinalPrefix::default());
     let mut protocol =
-        ProtocolState::open(1, 1, &[1, 2, 3].into(), protocol_config, initial, recovered).unwrap();
+        ProtocolState::open(1, 1, &[1, 2, 3].into(), protocol_config, initial, loaded).unwrap();
     protocol.correct_implausible_clock(wall_ms);
     protocol.raise_ceiling(HlcTimestamp(u64::MAX));
     protocol.peers.by_id.values_mut().for_each(|peer| peer.consecutive_failures = Some(0));

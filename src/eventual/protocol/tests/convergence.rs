@@ -13,7 +13,7 @@ use crate::{
     },
     encoding::{codec, payload::Encoding},
     eventual::{
-        log::{FinalityRecord, LogMetadata, Operation, RecoveredLog},
+        log::{FinalityRecord, LoadedLog, LogMetadata, Operation},
         protocol::{
             ProtocolConfig, ProtocolState,
             backlog::Volume,
@@ -150,14 +150,14 @@ impl ModelCluster {
     fn start(&mut self, id: u64, mut disk: ModelDisk, skew_ms: i64) {
         disk.incarnation += 1;
         let finality = disk.finality.clone();
-        let recovered = RecoveredLog {
+        let loaded = LoadedLog {
             incarnation: disk.incarnation,
             metadata: LogMetadata { ceiling: disk.ceiling, finality, ..LogMetadata::default() },
             operations: disk.synced.clone(),
-            ..RecoveredLog::default()
+            ..LoadedLog::default()
         };
         let mut protocol =
-            ProtocolState::open(id, id, &self.members, CONFIG, initial_state(), recovered).unwrap();
+            ProtocolState::open(id, id, &self.members, CONFIG, initial_state(), loaded).unwrap();
         self.members
             .iter()
             .for_each(|member| protocol.peers_mut().record_reachability(*member, true));
@@ -476,10 +476,10 @@ fn nondeterministic_state_machine_is_detected() {
     let mut nodes = [1, 2].map(|node| {
         let state =
             AppliedState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), op_count: 0 };
-        let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
+        let loaded = LoadedLog { incarnation: 1, ..LoadedLog::default() };
         let initial = (state, FinalPrefix::default());
         let mut protocol =
-            ProtocolState::open(node, node, &members, CONFIG, initial, recovered).unwrap();
+            ProtocolState::open(node, node, &members, CONFIG, initial, loaded).unwrap();
         protocol.peers_mut().record_reachability(3 - node, true);
         protocol
     });
@@ -517,8 +517,8 @@ fn nondeterministic_state_machine_is_detected() {
 fn compaction_keeps_operations_peer_is_missing() {
     let members: BTreeSet<u64> = [1, 2].into();
     let [mut local, mut remote] = [1, 2].map(|node| {
-        let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
-        ProtocolState::open(node, node, &members, CONFIG, initial_state(), recovered).unwrap()
+        let loaded = LoadedLog { incarnation: 1, ..LoadedLog::default() };
+        ProtocolState::open(node, node, &members, CONFIG, initial_state(), loaded).unwrap()
     });
     local.record_clock_sample(2, 1_000, 1_000, 1_000);
     local.on_digest(remote.next_digest(1_000)).unwrap();

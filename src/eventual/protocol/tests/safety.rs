@@ -11,7 +11,7 @@ use crate::{
     error::{Error, ErrorCode},
     eventual::{
         log::{
-            FinalityRecord, LogMetadata, Operation, RecoveredLog,
+            FinalityRecord, LoadedLog, LogMetadata, Operation,
             response::{LoggedResponse, TentativeResponse},
         },
         propose::Token,
@@ -38,22 +38,16 @@ fn empty_state() -> AppliedState {
 
 /// Returns a node with an empty disk in a cluster of `members` nodes.
 fn new_node(author: ReplicaId, members: u64, tentative_max: usize) -> ProtocolState {
-    let recovered = RecoveredLog { incarnation: author.incarnation, ..RecoveredLog::default() };
+    let loaded = LoadedLog { incarnation: author.incarnation, ..LoadedLog::default() };
     let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(tentative_max),
         clock_skew_max_ms: 500,
         state_hash_entries: 0,
     };
     let (members, initial) = ((1..=members).collect(), (empty_state(), FinalPrefix::default()));
-    let mut protocol = ProtocolState::open(
-        author.node,
-        author.node,
-        &members,
-        protocol_config,
-        initial,
-        recovered,
-    )
-    .unwrap();
+    let mut protocol =
+        ProtocolState::open(author.node, author.node, &members, protocol_config, initial, loaded)
+            .unwrap();
     members.iter().for_each(|member| protocol.peers_mut().record_reachability(*member, true));
     protocol
 }
@@ -502,13 +496,13 @@ fn replay_log_with<S: StateMachine>(
     }
     let finality = FinalityRecord { final_up_to: HlcTimestamp(99), ..FinalityRecord::default() };
     let metadata = LogMetadata { finality, ceiling: HlcTimestamp(99), ..LogMetadata::default() };
-    let recovered = RecoveredLog {
+    let loaded = LoadedLog {
         incarnation: 2,
         previous_incarnation: 1,
         metadata,
         operations,
         responses,
-        ..RecoveredLog::default()
+        ..LoadedLog::default()
     };
     let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(9),
@@ -525,7 +519,7 @@ fn replay_log_with<S: StateMachine>(
         &[1].into(),
         protocol_config,
         (state, FinalPrefix::default()),
-        recovered,
+        loaded,
     );
     let mut protocol = opened.unwrap();
     if let Some((_, sequence)) = protocol.changed_response() {
@@ -563,7 +557,7 @@ fn response_hash_from_another_version_is_not_compared() {
 #[test]
 fn commuting_operations_are_not_replayed() {
     let [mut one, mut two] = [1, 2].map(|node| {
-        let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
+        let loaded = LoadedLog { incarnation: 1, ..LoadedLog::default() };
         let protocol_config = ProtocolConfig {
             backlog_max: Volume::of_count(9_999),
             clock_skew_max_ms: 500,
@@ -573,7 +567,7 @@ fn commuting_operations_are_not_replayed() {
             AppliedState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
         let initial = (state, FinalPrefix::default());
         let mut one =
-            ProtocolState::open(node, node, &[1, 2].into(), protocol_config, initial, recovered)
+            ProtocolState::open(node, node, &[1, 2].into(), protocol_config, initial, loaded)
                 .unwrap();
         one.peers_mut().record_reachability(3 - node, true);
         one
@@ -646,8 +640,7 @@ fn rolled_back_disk_reports_lost_operations() {
     // Node 1 announced seven operations, of which only two were replicated.
     deliver_digest(&mut two, digest_with(7));
     assert!(two.peers().op_counts_of(1).contains(&(lost, 7)));
-    let recovered =
-        RecoveredLog { incarnation: 9, previous_incarnation: 4, ..RecoveredLog::default() };
+    let loaded = LoadedLog { incarnation: 9, previous_incarnation: 4, ..LoadedLog::default() };
     let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(9),
         clock_skew_max_ms: 500,
@@ -659,7 +652,7 @@ fn rolled_back_disk_reports_lost_operations() {
         &[1, 2].into(),
         protocol_config,
         (empty_state(), FinalPrefix::default()),
-        recovered,
+        loaded,
     )
     .unwrap();
     let handshake = |op_counts, version_vector| PeerHandshake {
@@ -821,7 +814,7 @@ fn empty_node_with_empty_peer() -> ProtocolState {
         state_hash_entries: 0,
     };
     let open = |node| {
-        let log = RecoveredLog { incarnation: 9, ..RecoveredLog::default() };
+        let log = LoadedLog { incarnation: 9, ..LoadedLog::default() };
         let snapshot = (empty_state(), FinalPrefix::default());
         ProtocolState::open(node, node, &[1, 2].into(), config, snapshot, log).unwrap()
     };

@@ -80,7 +80,7 @@ impl OpenShop {
     }
 }
 
-/// Restarts, checks every row and writes a checkpoint. Returns the index that was recovered.
+/// Restarts, checks every row and writes a checkpoint. Returns the index that was loaded.
 fn restart(disk: &CrashDisk) -> Result<u64, ErrorCode> {
     let mut opened = OpenShop::open(disk).map_err(|error| ErrorCode::from_io(&error))?;
     let index = opened.shop.count;
@@ -95,7 +95,7 @@ fn restart(disk: &CrashDisk) -> Result<u64, ErrorCode> {
     Ok(index)
 }
 
-fn recover(image: Image) -> Result<u64, ErrorCode> {
+fn load(image: Image) -> Result<u64, ErrorCode> {
     restart(&CrashDisk::from_image(image))
 }
 
@@ -131,9 +131,9 @@ fn without_sums(mut image: Image) -> Image {
     image
 }
 
-/// Asserts that each image recovers to an `allowed` index, and the last one to the last index.
-fn assert_recover(images: Vec<Image>, allowed: &[u64]) {
-    let indexes: Vec<_> = images.into_iter().map(|image| recover(image).unwrap()).collect();
+/// Asserts that each image loads at an `allowed` index, and the last one to the last index.
+fn assert_loads(images: Vec<Image>, allowed: &[u64]) {
+    let indexes: Vec<_> = images.into_iter().map(|image| load(image).unwrap()).collect();
     assert!(indexes.iter().all(|index| allowed.contains(index)), "{indexes:?}");
     assert_eq!(indexes.last(), allowed.last());
 }
@@ -148,7 +148,7 @@ fn flipped_bit_is_detected_in_every_live_block() {
             let mut image = new.clone();
             image.get_mut(TABLES).unwrap()[offset] ^= 1 << random.below(8);
 
-            for result in [recover(image.clone()), recover(without_sums(image))] {
+            for result in [load(image.clone()), load(without_sums(image))] {
                 assert_matches!(result, Ok(3) | Err(ErrorCode::Damaged), "{offset}: {result:?}");
             }
         }
@@ -161,7 +161,7 @@ fn lost_write_is_detected_in_every_live_block() {
     let mut detected = 0;
     for block in written_blocks(&old, &new) {
         let image = with_lost_write(&old, &new, block.clone());
-        for result in [recover(image.clone()), recover(without_sums(image))] {
+        for result in [load(image.clone()), load(without_sums(image))] {
             assert_matches!(result, Ok(3) | Err(ErrorCode::Damaged), "{block:?}: {result:?}");
             detected += usize::from(result.is_err());
         }
@@ -185,7 +185,7 @@ fn flipped_bit_in_the_list_of_tables_is_detected() {
     for offset in list.take(70).step_by(5) {
         let mut image = new.clone();
         image.get_mut(TABLES).unwrap()[offset] ^= 1;
-        assert_eq!(recover(image), Err(ErrorCode::Damaged), "{offset}");
+        assert_eq!(load(image), Err(ErrorCode::Damaged), "{offset}");
     }
 }
 
@@ -198,7 +198,7 @@ fn stale_page_is_detected() {
     let current = written_blocks_with(&second, &third, &keys).remove(0);
 
     third.get_mut(TABLES).unwrap()[current].copy_from_slice(&second[TABLES][stale]);
-    assert_eq!(recover(third), Err(ErrorCode::Damaged));
+    assert_eq!(load(third), Err(ErrorCode::Damaged));
 }
 
 /// The pages of an older checkpoint may have been reused, and then have valid checksums.
@@ -209,7 +209,7 @@ fn lost_header_write_yields_a_whole_checkpoint_or_an_error() {
     assert_eq!(restart(&disk), Ok(2));
     assert!(disk.bytes_read() >= third[TABLES].len(), "the whole file is verified");
 
-    assert_eq!(recover(with_lost_write(&first, &third, 0..BLOCK)), Err(ErrorCode::Damaged));
+    assert_eq!(load(with_lost_write(&first, &third, 0..BLOCK)), Err(ErrorCode::Damaged));
 }
 
 /// An earlier build writes to the table file, and leaves the sums as they were.
@@ -217,7 +217,7 @@ fn lost_header_write_yields_a_whole_checkpoint_or_an_error() {
 fn sums_are_rebuilt_after_a_downgrade() {
     let [old, _, mut new] = checkpoints();
     new.insert(SUMS.into(), old[SUMS].clone());
-    assert_eq!(recover(new), Ok(3));
+    assert_eq!(load(new), Ok(3));
 }
 
 #[test]
@@ -264,10 +264,10 @@ fn power_cut_while_checkpointing_or_resizing_is_not_corruption() {
         let mut lengths = Vec::new();
         for index in 1..=7 {
             let images = disk.power_cuts(8 * seed + index, || opened.save(index));
-            assert_recover(images, &[index - 1, index]);
+            assert_loads(images, &[index - 1, index]);
             lengths.push(disk.image()[TABLES].len());
         }
-        assert_recover(disk.power_cuts(8 * seed, || drop(opened)), &[7]);
+        assert_loads(disk.power_cuts(8 * seed, || drop(opened)), &[7]);
         lengths.push(disk.image()[TABLES].len());
 
         assert!(
@@ -286,7 +286,7 @@ fn power_cut_while_installing_a_snapshot_is_not_corruption() {
         let mut opened = OpenShop::open(&disk).unwrap();
 
         // Between the renames there is no table file, and a node loads the snapshot again.
-        assert_recover(disk.power_cuts(seed, || opened.install_snapshot(2)), &[0, 1, 2]);
+        assert_loads(disk.power_cuts(seed, || opened.install_snapshot(2)), &[0, 1, 2]);
         assert_eq!(disk.names().unwrap(), [TABLES, SUMS]);
 
         opened.checkpointer.discard().unwrap();
@@ -301,7 +301,7 @@ fn power_cut_while_rebuilding_is_not_corruption() {
     for seed in seeds() {
         for image in [stale.clone(), without_sums(stale.clone())] {
             let disk = CrashDisk::from_image(image);
-            assert_recover(disk.power_cuts(seed, || drop(OpenShop::open(&disk).unwrap())), &[3]);
+            assert_loads(disk.power_cuts(seed, || drop(OpenShop::open(&disk).unwrap())), &[3]);
         }
     }
 }
@@ -313,9 +313,9 @@ fn interrupted_rebuild_does_not_accept_corruption() {
     for block in written_blocks(&old, &new) {
         let image = without_sums(with_lost_write(&old, &new, block));
         let disk = CrashDisk::from_image(image.clone());
-        let expected = recover(image);
+        let expected = load(image);
         for image in disk.power_cuts(0, || drop(OpenShop::open(&disk))) {
-            assert_eq!(recover(image), expected);
+            assert_eq!(load(image), expected);
         }
     }
 }

@@ -126,7 +126,7 @@ fn large_group_is_split_into_batches() {
 /// removes the leftovers.
 #[test]
 #[ignore = "slow: run by .ci/run"]
-fn recovers_from_interrupted_purge() {
+fn reopens_after_interrupted_purge() {
     for upto in [LogId { term: 1, index: 2700 }, LogId { term: 3, index: 9000 }] {
         let dir = tempfile::tempdir().unwrap();
         let opened = reopen(dir.path()).unwrap();

@@ -20,7 +20,7 @@ use crate::runtime::sync::{Mutex, MutexGuard};
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 
 /// The lowest dirty size at which a checkpoint is due if the last one was a while ago. This keeps
-/// crash recovery short except under peak load.
+/// the replay after a crash short except under peak load.
 const SMALL_CHECKPOINT_BYTES: u64 = 1 << 20;
 /// The minimum interval before such a small checkpoint.
 const SMALL_INTERVAL_US: u64 = 5_000_000;

@@ -60,7 +60,7 @@ impl DiskState {
                         self.files.iter().map(|it| it.after_crash(keeps_length, keeps_sector));
                     let image =
                         Self { files: files.collect(), names: names.clone(), ..Self::default() };
-                    Disk(Arc::new(Mutex::new(image))).assert_recovers(acknowledged);
+                    Disk(Arc::new(Mutex::new(image))).assert_loads(acknowledged);
                 }
             }
         }
@@ -80,7 +80,7 @@ impl Disk {
     }
 
     /// Asserts that the log opens with the `acknowledged` records, accepts another, and opens again.
-    fn assert_recovers(&self, acknowledged: &[Record]) {
+    fn assert_loads(&self, acknowledged: &[Record]) {
         let log = self.open_log();
         let mut records = log.read(0..u64::MAX, u64::MAX).unwrap();
         assert!(records.starts_with(acknowledged), "only {} records are left", records.len());

@@ -1,4 +1,4 @@
-//! Recovers a node from its snapshot and log, and checks the replay against what was final.
+//! Loads a node from its snapshot and log, and checks the replay against what was final.
 
 use std::{
     cmp::Ordering,
@@ -18,7 +18,7 @@ use crate::{
     command::applier::Outcome,
     eventual::{
         log::{
-            FinalityRecord, LogMetadata, Operation, RecoveredLog,
+            FinalityRecord, LoadedLog, LogMetadata, Operation,
             response::{LoggedResponse, LoggedResponses, TentativeResponse},
         },
         types::{HlcTimestamp, digest::contains_op, hlc::HybridClock},
@@ -33,7 +33,7 @@ use crate::{
 };
 
 impl ProtocolState {
-    /// Recovers a node by replaying the log on top of a snapshot's state.
+    /// Loads a node by replaying the log on top of a snapshot's state.
     ///
     /// # Errors
     /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
@@ -44,11 +44,10 @@ impl ProtocolState {
         members: &BTreeSet<NodeId>,
         config: ProtocolConfig,
         snapshot: (AppliedState, FinalPrefix),
-        recovered: RecoveredLog,
+        loaded: LoadedLog,
     ) -> Result<Self, ProtocolError> {
-        let mut protocol =
-            Self::from_snapshot(node, disk_id, members, config, snapshot, &recovered);
-        let RecoveredLog { metadata, operations, responses, revoked, .. } = recovered;
+        let mut protocol = Self::from_snapshot(node, disk_id, members, config, snapshot, &loaded);
+        let LoadedLog { metadata, operations, responses, revoked, .. } = loaded;
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
 
         protocol.arrivals.lower_compacted_vector(&operations);
@@ -71,7 +70,7 @@ impl ProtocolState {
         protocol.verify_state_hash(&metadata)?;
 
         protocol.arrivals.mark_durable(protocol.arrivals.count());
-        protocol.recovered_vector = protocol.version_vector.clone();
+        protocol.loaded_vector = protocol.version_vector.clone();
         protocol.finalize(metadata.finality);
         Ok(protocol)
     }
@@ -83,15 +82,15 @@ impl ProtocolState {
         members: &BTreeSet<NodeId>,
         config: ProtocolConfig,
         (initial, final_prefix): (AppliedState, FinalPrefix),
-        recovered: &RecoveredLog,
+        loaded: &LoadedLog,
     ) -> Self {
-        let metadata = &recovered.metadata;
+        let metadata = &loaded.metadata;
         let others = members.iter().copied().filter(|member| *member != node);
         let mut arrivals = ArrivalLog::default();
         arrivals.add_snapshot(&final_prefix.covered);
 
         Self {
-            author: ReplicaId { node, incarnation: recovered.incarnation },
+            author: ReplicaId { node, incarnation: loaded.incarnation },
             disk_id,
             config,
             clock: HybridClock::new(metadata.ceiling),
@@ -109,8 +108,8 @@ impl ProtocolState {
             finality: FinalityRecord::default(),
             peer_hashes: PeerStateHashes::default(),
             changed_response: None,
-            previous_incarnation: recovered.previous_incarnation,
-            recovered_vector: VersionVector::new(),
+            previous_incarnation: loaded.previous_incarnation,
+            loaded_vector: VersionVector::new(),
             reported_op_counts: BTreeMap::new(),
             skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
             peers: PeerTable::new(others),

@@ -1,4 +1,4 @@
-//! Log recovery: scans the operation log, without modifying it, to rebuild its in-memory state and
+//! Loads the log at startup: scans the operation log, without modifying it, to rebuild its in-memory state and
 //! collect what the node needs at startup.
 //!
 //! Each log record stores the incarnation that wrote it in place of a Raft term.
@@ -6,7 +6,7 @@
 use std::io;
 
 use super::{
-    OperationLogEntry, OperationLogState, RecoveredLog,
+    LoadedLog, OperationLogEntry, OperationLogState,
     response::{LoggedResponse, TentativeResponse},
     revocation_outbox::RevocationOutbox,
 };
@@ -32,14 +32,14 @@ pub(crate) fn are_of_different_disks(one: ReplicaId, other: ReplicaId) -> bool {
 
 /// Reads the entire log, and derives the next incarnation from `random`, a random number below
 /// 2^63.
-pub(super) fn recover(
+pub(super) fn load(
     store: &dyn LogStore,
     node: u64,
     random: u64,
-) -> io::Result<(OperationLogState, RecoveredLog)> {
+) -> io::Result<(OperationLogState, LoadedLog)> {
     let end_index = store.state().last.map_or(0, |last| last.index + 1);
     let first_index = store.state().purged.map_or(0, |purged| purged.index + 1);
-    let mut recovered = RecoveredLog { incarnation: random, ..RecoveredLog::default() };
+    let mut loaded = LoadedLog { incarnation: random, ..LoadedLog::default() };
     let mut state = OperationLogState {
         first_index,
         next_index: end_index,
@@ -60,25 +60,25 @@ pub(super) fn recover(
         for record in records {
             let entry: OperationLogEntry = codec::decode_tagged(&record.payload)?;
             state.track_entry(&record, &entry);
-            recovered.metadata.apply(&entry);
+            loaded.metadata.apply(&entry);
             replay_entry(
                 entry,
                 ReplicaId { node, incarnation: record.id.term },
                 &mut state,
-                &mut recovered,
+                &mut loaded,
             );
         }
     }
     state.feed.start_run(random);
 
     // 0 means that the log is new, in which case the first incarnation is `random` itself.
-    if recovered.previous_incarnation != 0 {
+    if loaded.previous_incarnation != 0 {
         // Injected bug: counts up by one, so a rolled-back disk reuses an incarnation.
         let step =
             if !bug_injected(Bug::CountedIncarnation) { random % INCARNATION_STEP_MAX } else { 0 };
-        recovered.incarnation = recovered.previous_incarnation + 1 + step;
+        loaded.incarnation = loaded.previous_incarnation + 1 + step;
     }
-    Ok((state, recovered))
+    Ok((state, loaded))
 }
 
 /// Replays an entry that the local incarnation `author` wrote. The caller handles metadata entries.
@@ -86,11 +86,11 @@ fn replay_entry(
     entry: OperationLogEntry,
     author: ReplicaId,
     state: &mut OperationLogState,
-    recovered: &mut RecoveredLog,
+    loaded: &mut LoadedLog,
 ) {
     let mut add_responses =
         |first_sequence: u64, responses: &mut dyn Iterator<Item = LoggedResponse>| {
-            recovered
+            loaded
                 .responses
                 .extend((first_sequence..).map(|sequence| (author, sequence)).zip(responses));
         };
@@ -108,23 +108,23 @@ fn replay_entry(
             add_responses(first_sequence, &mut responses.into_iter().map(logged));
         }
         OperationLogEntry::RemoteOperation(operation, logged) => {
-            recovered.responses.insert((operation.author, operation.sequence), logged);
-            recovered.operations.push(operation);
+            loaded.responses.insert((operation.author, operation.sequence), logged);
+            loaded.operations.push(operation);
         }
-        OperationLogEntry::Start { incarnation } => recovered.previous_incarnation = incarnation,
+        OperationLogEntry::Start { incarnation } => loaded.previous_incarnation = incarnation,
         OperationLogEntry::ResponsesComplete { since_incarnation: since } => {
             state.responses_complete_since = Some(since);
         }
         OperationLogEntry::Notice(notice) => {
             if notice.author.node == author.node {
-                recovered.revoked.insert((notice.author, notice.sequence), notice.outcome.clone());
+                loaded.revoked.insert((notice.author, notice.sequence), notice.outcome.clone());
             }
             state.feed.insert(notice);
         }
         OperationLogEntry::Revocation(revocation) => {
             let notice = &revocation.notice;
             if notice.author.node == author.node {
-                recovered.revoked.insert((notice.author, notice.sequence), notice.outcome.clone());
+                loaded.revoked.insert((notice.author, notice.sequence), notice.outcome.clone());
             }
             state.outbox.insert(revocation);
         }
@@ -134,7 +134,7 @@ fn replay_entry(
             // Only builds that record peers' responses write this entry.
             state.records_peer_responses = true;
         }
-        OperationLogEntry::Operation(operation) => recovered.operations.push(operation),
+        OperationLogEntry::Operation(operation) => loaded.operations.push(operation),
         OperationLogEntry::Ceiling(_)
         | OperationLogEntry::Finality(_)
         | OperationLogEntry::Members(_)

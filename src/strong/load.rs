@@ -1,4 +1,4 @@
-//! Startup recovery: loads the data directory and checks that no durable state is missing.
+//! Loads the data directory and checks that no durable state is missing.
 //!
 //! `storage` validates individual files. This module cross-checks the identity, log and snapshot,
 //! and fails if they have lost data. `strong::repair` may then restore it from peers.
@@ -40,8 +40,8 @@ use crate::{
 /// Batch size for scanning the log.
 const READ_BATCH_BYTES: u64 = 1 << 20;
 
-/// The state that [`recover`] loaded from disk.
-pub(crate) struct Recovered<R: Runtime> {
+/// The state that [`load`] loaded from disk.
+pub(crate) struct Loaded<R: Runtime> {
     pub(super) identity: Identity,
     /// Whether the directory belongs to no node yet.
     pub(super) is_new: bool,
@@ -53,12 +53,12 @@ pub(crate) struct Recovered<R: Runtime> {
 
 /// Loads the node's identity and state, and fails if any data is missing. A new directory is not
 /// initialized until [`data_dir::claim`], and the caller must install the state's tables.
-pub(super) fn recover<R: Runtime>(
+pub(super) fn load<R: Runtime>(
     machine: MachineVtable,
     expected: Identity,
     disk: &Arc<dyn Disk>,
     log: &dyn LogStore,
-) -> Result<Recovered<R>, StartError> {
+) -> Result<Loaded<R>, StartError> {
     let (identity, is_new) =
         data_dir::load_identity(expected, (machine.data_name)(), &**disk, log)?;
     let saved = SavedState::open(disk, &identity, log)?;
@@ -81,7 +81,7 @@ pub(super) fn recover<R: Runtime>(
         )?;
     }
 
-    Ok(Recovered { identity, is_new, snapshots, snapshot, state: Arc::new(state), schema_check })
+    Ok(Loaded { identity, is_new, snapshots, snapshot, state: Arc::new(state), schema_check })
 }
 
 /// A directory's newest snapshot or table checkpoint, which the log is known to continue.

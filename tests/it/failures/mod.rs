@@ -1,4 +1,4 @@
-//! Tests recovery from crashes, disk faults and the loss of a quorum.
+//! Tests crashes, disk faults and the loss of a quorum, and the tools that deal with them.
 
 mod backup;
 mod corruption;

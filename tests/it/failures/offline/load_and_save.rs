@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::{HOUR_MS, Leases, Production, assert_fails};
 use crate::{
-    recovery::older_build::{backup_of_newer_build, new, old},
+    failures::older_build::{backup_of_newer_build, new, old},
     support::{Cluster, Hosts, fixture_machine::Shop, with_retries},
 };
 
