@@ -10,7 +10,6 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::trailer::IncompatibleState;
 use crate::{
     encoding::{
         codec::CodecError,
@@ -24,7 +23,7 @@ use crate::{
         defaults::DroppedFields,
         field_filter::FieldFilter,
         history::SchemaHistory,
-        lineage::Lineage,
+        lineage_record::Lineage,
     },
 };
 
@@ -186,5 +185,20 @@ impl FieldFilter for ValueScan<'_> {
              drop. {}",
             self.dropped.advice(path)
         )))
+    }
+}
+
+/// A state is intact but incompatible. The message already includes the remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct IncompatibleState(String);
+
+impl IncompatibleState {
+    pub(super) fn error(reason: String) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, Self(reason))
+    }
+
+    pub(crate) fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Self>())
     }
 }

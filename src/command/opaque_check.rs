@@ -6,10 +6,14 @@
 
 use std::{collections::BTreeSet, io};
 
-use super::{loss_check::Reread, stored_state, trailer::IncompatibleState};
+use super::{
+    loss_check::{IncompatibleState, Reread},
+    stored_state,
+};
 use crate::{
     encoding::payload::{self, sampler::Sampler, token_reader::TokenReader},
-    machine::erased::{DynStateMachine, MachineVtable, catch_panic},
+    error::panic::catch_panic,
+    machine::erased::{DynStateMachine, MachineVtable},
     runtime::sync::Mutex,
     schema::{
         Incompatibility,

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 
 use crate::{
     encoding::payload::Encoding,
+    error::panic::catch_panic,
     machine::{
-        erased::{DynStateMachine, catch_panic},
+        erased::DynStateMachine,
         table::{self, StoredRows},
     },
     schema::stored_values::{self, StoredValueError},

@@ -9,6 +9,7 @@ use std::{any::Any, fmt, sync::OnceLock};
 use super::Error;
 use crate::{
     error::{CodedError, ErrorCode},
+    runtime::panics::catch_unwind,
     types::text::printable,
 };
 
@@ -88,4 +89,10 @@ impl PanicMessage {
         reason.text = self.append_to(reason.text);
         Error::Stopped(reason)
     }
+}
+
+/// Runs user code, and converts a panic into an error message.
+pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(run)
+        .map_err(|panic| format!("the state machine panicked: {}", payload_message(&*panic)))
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
-    membership::handshake::{HandshakeRequest, HandshakeResponse},
+    membership::messages::{HandshakeRequest, HandshakeResponse},
     propose::{ReceiptId, Token},
     protocol::tentative_log::FinalPrefix,
     requests::receipt::{ReceiptOutcome, ReceiptRequest},

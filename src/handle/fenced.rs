@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     backend::{Aged, Backend, WaitTimer},
-    leadership::{LeadershipBackend, TermGuard},
+    leadership_backend::{LeadershipBackend, TermGuard},
 };
 use crate::{
     command::proposal::IdempotencyKey,

@@ -7,11 +7,11 @@
 
 use serde::Serialize;
 
-use super::{StateMachine, erased::catch_panic};
+use super::StateMachine;
 use crate::{
     config::shard_name,
     encoding::payload,
-    error::{Error, ErrorCode},
+    error::{Error, ErrorCode, panic::catch_panic},
 };
 
 /// A state machine that is sharded by key across several clusters (groups).

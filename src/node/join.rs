@@ -1,13 +1,13 @@
-//! Checks the settings for joining a cluster, and makes startup wait for the join.
+//! Checks the settings for joining a cluster.
 //!
 //! A joining node has no `peers`, so it cannot bootstrap a cluster. The protocol is in
 //! `strong::membership::join`.
 
-use super::{setup::NodeSetup, strong::RunningStrong};
+use super::setup::NodeSetup;
 use crate::{
     config::{address, mode::Mode},
     error::StartError,
-    transport::{Peer, Transport},
+    transport::Peer,
 };
 
 const NO_OTHER_SEED: &str = "join: no other node is listed. List a member of the existing cluster, \
@@ -79,14 +79,4 @@ impl NodeSetup {
         }
         Ok(seeds.into_iter().map(|addr| Peer { addr, node: None, disk: None }).collect())
     }
-}
-
-/// Waits until a node without a log has joined, and shuts it down if it cannot.
-pub(super) async fn join_or_shut_down(
-    node: &RunningStrong,
-    client: Option<&dyn Transport>,
-) -> Result<(), StartError> {
-    let Err(error) = node.control.join(client).await else { return Ok(()) };
-    node.shut_down(node.control.clone().shutdown(node.storage.clone())).await;
-    Err(error)
 }

@@ -17,7 +17,7 @@ use crate::{
     error::{Corruption, StartError},
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, TokioRuntime, platform},
-    storage::{Disk, Identity, OsDisk, backup::STAGED_BACKUP},
+    storage::{Disk, Identity, OsDisk, identity::STAGED_BACKUP},
     strong::Survey,
     transport::ANY_CLUSTER_ID,
 };

@@ -88,15 +88,3 @@ impl NodeSetup {
         ))
     }
 }
-
-/// Logs a warning if panics cannot be caught. The warning is left out of `Status::warnings`,
-/// because some applications abort by policy, and their alerts would fire forever.
-pub(super) fn warn_if_panics_abort() {
-    if cfg!(panic = "abort") {
-        tracing::warn!(
-            "this program was built with `panic = \"abort\"`, so a panic in `query` ends the \
-             process. A client that retries the query can crash every node in turn. Remove `panic \
-             = \"abort\"` from your Cargo profile"
-        );
-    }
-}

@@ -12,8 +12,8 @@ use futures_util::future::LocalBoxFuture;
 use tracing::Instrument;
 
 use super::{
-    eventual::RunningEventual, join::join_or_shut_down, settings_warning::warn_if_panics_abort,
-    strong::RunningStrong,
+    eventual::RunningEventual,
+    strong::{RunningStrong, join_or_shut_down},
 };
 use crate::{
     config::{
@@ -31,8 +31,8 @@ use crate::{
     runtime::{BoxFuture, Runtime, TokioRuntime, platform::host_name, shard_span::ShardSpan},
     state_checks::replay_check::{RebuildCheck, ReplayOptions},
     storage::{
-        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
-        markers, open_log,
+        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, data_dir,
+        identity::STAGED_BACKUP, markers, open_log,
     },
     strong::{ForceRecovery, SnapshotFetcher, Startup, repair::Repair, skip},
     telemetry::metric,
@@ -597,3 +597,15 @@ fn config_error(message: &str) -> StartError {
 /// How far a frame may exceed the command size limit. This covers the envelope, and lets a slightly
 /// oversized command fail with `TooLarge` instead of a closed connection.
 const FRAME_SLACK_BYTES: usize = 64 << 10;
+
+/// Logs a warning if panics cannot be caught. The warning is left out of `Status::warnings`,
+/// because some applications abort by policy, and their alerts would fire forever.
+fn warn_if_panics_abort() {
+    if cfg!(panic = "abort") {
+        tracing::warn!(
+            "this program was built with `panic = \"abort\"`, so a panic in `query` ends the \
+             process. A client that retries the query can crash every node in turn. Remove `panic \
+             = \"abort\"` from your Cargo profile"
+        );
+    }
+}

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use super::running::{NodeControl, RunningNode};
 use crate::{
     error::{CodedError, Error, StartError},
-    handle::leadership::LeadershipBackend,
+    handle::leadership_backend::LeadershipBackend,
     node::admin::{self, AdminSource},
     runtime::{BoxFuture, Instant, Runtime, spawner::NodeSpawner},
     status::{health::Health, strong::Status, trace::Trace},
@@ -150,4 +150,14 @@ impl<R: Runtime> AdminSource for Strong<R> {
     fn trace(&self, request: u128) -> Option<BoxFuture<'_, Trace>> {
         Some(Box::pin(self.health.trace(request)))
     }
+}
+
+/// Waits until a node without a log has joined, and shuts it down if it cannot.
+pub(super) async fn join_or_shut_down(
+    node: &RunningStrong,
+    client: Option<&dyn Transport>,
+) -> Result<(), StartError> {
+    let Err(error) = node.control.join(client).await else { return Ok(()) };
+    node.shut_down(node.control.clone().shutdown(node.storage.clone())).await;
+    Err(error)
 }

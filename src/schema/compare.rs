@@ -8,7 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Field, MISSING_FIELD_ADVICE, Schema, Type, display_name, field_path, std_time};
+use super::{Field, Schema, Type, display_name, field_path, std_time};
+
+/// Advice for data that fails to decode. It is conditional, because serde gives the cause only as text.
+pub(crate) const MISSING_FIELD_ADVICE: &str = "If a missing field or parameter is new, add \
+    `#[serde(default)]`. If it was renamed, add `#[serde(alias = \"..\")]`. If it moved, put it \
+    back, because a default discards its data";
 
 /// An incompatibility between two schemas, and where it occurs.
 #[derive(Clone, Debug, PartialEq, Eq)]

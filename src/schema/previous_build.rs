@@ -10,15 +10,8 @@ use std::{
 };
 
 use super::{
-    Schema,
-    app_schema::AppSchema,
-    defaults::FieldDefaults,
-    field_filter::FieldFilter,
-    field_path,
-    history::SchemaHistory,
-    lossy_read::Scalar,
-    stored_values::{entries, values},
-    value::is_zero,
+    Schema, app_schema::AppSchema, defaults::FieldDefaults, field_filter::FieldFilter, field_path,
+    history::SchemaHistory, stored_values::differs,
 };
 use crate::encoding::payload::{Token, next_token, token_reader::TokenReader};
 
@@ -129,42 +122,5 @@ impl FieldFilter for NewFields<'_> {
             self.filled = Some(path.to_owned());
         }
         Ok(())
-    }
-}
-
-/// Whether two raw MessagePack values differ by more than a compatible change of their type, such
-/// as a wider number, an alias in `schema`, or a struct with another field.
-pub(super) fn differs(schema: &Schema, old: &[u8], new: &[u8]) -> bool {
-    let (Some((old_token, old_content)), Some((new_token, new_content))) =
-        (next_token(old), next_token(new))
-    else {
-        return false;
-    };
-    match (old_token, new_token) {
-        _ if is_zero(old_token) && is_zero(new_token) => false,
-        (Token::Map(1..), Token::Map(1..)) => {
-            let new: BTreeMap<_, _> = entries(new_content).collect();
-            entries(old_content)
-                .any(|(key, old)| new.get(key).is_some_and(|new| differs(schema, old, new)))
-        }
-        (Token::List(old_len), Token::List(new_len)) => {
-            let [old, new] = [old_content, new_content].map(|it| Vec::from_iter(values(it)));
-            // The order of a hash set varies.
-            let is_reordered = BTreeSet::from_iter(&old) == BTreeSet::from_iter(&new);
-            old_len != new_len
-                || !is_reordered && old.iter().zip(&new).any(|(old, new)| differs(schema, old, new))
-        }
-        (Token::Text(name), Token::Text(_))
-            if schema.is_aliased(&String::from_utf8_lossy(name)) =>
-        {
-            false
-        }
-        // An `f32` that is widened keeps its rounding.
-        #[expect(clippy::cast_possible_truncation, reason = "compares at the lower precision")]
-        (Token::Float(old), Token::Float(new)) => (old as f32).to_bits() != (new as f32).to_bits(),
-        _ => {
-            is_zero(old_token) != is_zero(new_token)
-                || Scalar::of(old_token) != Scalar::of(new_token)
-        }
     }
 }

@@ -29,8 +29,6 @@ use serde::{
     },
 };
 
-use super::trace::{Purpose, UNKNOWN_NAME};
-
 /// The `expecting` message by which the tracer recognizes a `Table`.
 pub(crate) const TABLE_EXPECTING: &str = "the rows of a table";
 
@@ -905,3 +903,33 @@ impl<'de> VariantAccess<'de> for VariantSupplier<'_> {
         self.deserializer.deserialize_struct("", fields, visitor)
     }
 }
+
+/// What a schema is traced for. Each purpose adds detail to the one before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// Nodes store and exchange the schema, so it must never change. See
+    /// [`Schema::of`](super::Schema::of).
+    #[default]
+    Stored,
+    /// Tries more samples: more strings, other strings after a failed conversion, and values for
+    /// opaque types. See [`Schema::thorough`](super::Schema::thorough).
+    Thorough,
+    /// Also separates types whose JSON forms differ. See [`Schema::exact`](super::Schema::exact).
+    Exact,
+    /// Also names enums with `tag`, type arguments, and the formats of strings. No other build
+    /// would understand the result.
+    OpenApi,
+}
+
+impl Purpose {
+    pub(super) fn is_thorough(self) -> bool {
+        self >= Self::Thorough
+    }
+
+    pub(super) fn is_exact(self) -> bool {
+        self >= Self::Exact
+    }
+}
+
+/// A name that no real field or variant has.
+pub(super) const UNKNOWN_NAME: &str = "\0";

@@ -21,14 +21,11 @@ use super::{
     Field, NameIndex, Schema, Type,
     app_schema::to_bytes,
     probe::{
-        PathStep, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
-        TypeProbeResult, UNIT_VARIANT_VISITOR, option_content,
+        PathStep, Purpose, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
+        TypeProbeResult, UNIT_VARIANT_VISITOR, UNKNOWN_NAME, option_content,
     },
 };
 use crate::{runtime::panics::catch_unwind, types::text::pascal_case};
-
-/// A name that no real field or variant has.
-pub(super) const UNKNOWN_NAME: &str = "\0";
 
 /// Types nested deeper than this are treated as opaque.
 const PATH_LEN_MAX: usize = 48;
@@ -53,32 +50,6 @@ const STRING_FORMATS: [(&str, &str, &str); 9] = [
 ];
 
 type Name = &'static str;
-
-/// What a schema is traced for. Each purpose adds detail to the one before it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
-    /// Nodes store and exchange the schema, so it must never change. See [`Schema::of`].
-    #[default]
-    Stored,
-    /// Tries more samples: more strings, other strings after a failed conversion, and values for
-    /// opaque types. See [`Schema::thorough`].
-    Thorough,
-    /// Also separates types whose JSON forms differ. See [`Schema::exact`].
-    Exact,
-    /// Also names enums with `tag`, type arguments, and the formats of strings. No other build
-    /// would understand the result.
-    OpenApi,
-}
-
-impl Purpose {
-    pub(super) fn is_thorough(self) -> bool {
-        self >= Self::Thorough
-    }
-
-    fn is_exact(self) -> bool {
-        self >= Self::Exact
-    }
-}
 
 /// Walks a type depth-first, and builds its schema from the results of probes.
 struct SchemaTracer<'a> {

@@ -3,8 +3,8 @@
 use std::{io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use super::{
-    Disk, Identity, LOG_FORMAT_FILE, LogEngine, LogState, LogStore, OsDisk, backup::STAGED_BACKUP,
-    markers,
+    Disk, Identity, LOG_FORMAT_FILE, LogEngine, LogState, LogStore, OsDisk,
+    identity::STAGED_BACKUP, markers,
 };
 use crate::{
     error::{Corruption, StartError},

@@ -10,12 +10,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Disk, atomic_file,
-    backup::{PARTIAL_STAGED_BACKUP, STAGED_BACKUP},
-    markers::may_precede_identity,
-};
+use super::{Disk, atomic_file, markers::may_precede_identity};
 use crate::{config::mode::Mode, error::StartError};
+
+/// The file name of a backup that is staged in a data directory, to be restored at first startup.
+pub(crate) const STAGED_BACKUP: &str = "restore.backup";
+
+/// The name of that file until it is complete.
+pub(super) const PARTIAL_STAGED_BACKUP: &str = "restore.partial";
 
 pub(super) const IDENTITY_FILE: &str = "identity";
 

@@ -25,7 +25,7 @@ pub(crate) mod executable;
 // The `plant` feature enables the test kit's hooks, such as bug injection and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
-mod identity;
+pub(crate) mod identity;
 mod lock;
 pub(crate) mod log;
 pub(crate) mod markers;

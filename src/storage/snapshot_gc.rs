@@ -28,6 +28,8 @@ use crate::runtime::{
     throttled_io,
 };
 
+pub(super) const TEMP_PREFIX: &str = "temporary-";
+
 /// The name prefix of files that await gradual deletion.
 const RETIRED_PREFIX: &str = "temporary-replaced-";
 
@@ -129,6 +131,12 @@ pub(super) fn delete_retired(disk: &Weak<dyn Disk>) -> io::Result<()> {
             return Ok(());
         }
     }
+}
+
+/// Returns the size of the snapshot that is being built. It will be abandoned, or replace another.
+pub(super) fn unfinished_bytes(disk: &dyn Disk) -> u64 {
+    let file = disk.open(&format!("{TEMP_PREFIX}built"));
+    file.and_then(|mut file| file.seek(io::SeekFrom::End(0))).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ use super::{
     Disk, DiskFile, DiskReader,
     checksum_writer::ChecksumWriter,
     cooperative_io::CooperativeIo,
-    snapshot_gc::{self, OpenFileGuard, OpenFiles},
+    snapshot_gc::{self, OpenFileGuard, OpenFiles, TEMP_PREFIX},
     space::create_above_floor,
 };
 use crate::{
@@ -62,7 +62,6 @@ const HEADER_BYTES: u64 = 9;
 /// The size of the length and checksum at the end of the file.
 const TRAILER_BYTES: u64 = 12;
 const META_BYTES_MAX: u32 = 1 << 20;
-const TEMP_PREFIX: &str = "temporary-";
 const BUFFER_BYTES: usize = 1 << 16;
 /// How many bytes of a snapshot are written between fsyncs.
 const SYNC_INTERVAL_BYTES: usize = 4 << 20;
@@ -425,12 +424,6 @@ impl SnapshotStore {
             }
         });
     }
-}
-
-/// Returns the size of the snapshot that is being built. It will be abandoned, or replace another.
-pub(super) fn unfinished_bytes(disk: &dyn Disk) -> u64 {
-    let file = disk.open(&format!("{TEMP_PREFIX}built"));
-    file.and_then(|mut file| file.seek(io::SeekFrom::End(0))).unwrap_or(0)
 }
 
 /// A writer that fsyncs periodically, because one large fsync at the end would stall log writes.

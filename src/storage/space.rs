@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Disk, DiskFile, Identity, snapshots};
+use super::{Disk, DiskFile, Identity, snapshot_gc};
 
 /// The space that a snapshot leaves to the log, which stops the node if it cannot be written.
 pub(crate) const LOG_FLOOR_BYTES: u64 = 4 << 20;
@@ -44,7 +44,7 @@ impl DiskSample {
         Self {
             free_bytes,
             usable_bytes: free_bytes
-                .map(|free| free.saturating_add(snapshots::unfinished_bytes(disk))),
+                .map(|free| free.saturating_add(snapshot_gc::unfinished_bytes(disk))),
             free_inodes: disk.free_inodes(),
             is_deleted: Identity::is_missing(disk),
         }

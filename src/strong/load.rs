@@ -19,7 +19,7 @@ use super::raft::{
 };
 use crate::{
     admission::schema_registry::StartupSchemaCheck,
-    command::{applier::Applier, proposal::ProposalKind, trailer::IncompatibleState},
+    command::{applier::Applier, loss_check::IncompatibleState, proposal::ProposalKind},
     encoding::payload::Encoding,
     error::{Corruption, StartError},
     machine::{

@@ -8,7 +8,7 @@ use std::{
     io,
 };
 
-use super::msgpack::{Token, next_token, skip_first_value, split_container};
+use super::token::{Token, next_token, skip_first_value, split_container};
 
 /// The number of characters of a map key that a path shows.
 const KEY_CHARS_MAX: usize = 40;

@@ -4,9 +4,9 @@
 //! field. The result is small regardless of the value's size, so two large states can be compared
 //! without holding both in memory.
 
-use serde::ser::Error;
+use std::fmt::Display;
 
-use super::hasher::DigestError;
+use serde::ser::{self, Error};
 
 /// The dotted path and summed hash of each field.
 pub(crate) type FieldPaths = Vec<(String, u64)>;
@@ -127,6 +127,17 @@ pub(crate) fn differing_field(left: &[(String, u64)], right: &[(String, u64)]) -
 /// Returns a phrase that locates a problem, to append to a sentence. Empty if `path` is empty.
 pub(crate) fn in_field(path: &str) -> String {
     if path.is_empty() { String::new() } else { format!(" in the field `{path}`") }
+}
+
+/// An error while hashing a value.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct DigestError(pub(super) String);
+
+impl ser::Error for DigestError {
+    fn custom<T: Display>(reason: T) -> Self {
+        Self(reason.to_string())
+    }
 }
 
 #[cfg(test)]

@@ -18,7 +18,9 @@ use std::{any::type_name, cell::Cell, fmt::Display, mem};
 use serde::{Serialize, ser};
 
 use super::{
-    field_hashes::FieldHashes, hash_sets::is_hash_collection, observed_schema::ObservedSchema,
+    field_hashes::{DigestError, FieldHashes},
+    hash_sets::is_hash_collection,
+    observed_schema::{ObservedSchema, ValueKind},
 };
 use crate::{
     encoding::bounded_de::{STACK_BYTES, StackBudget},
@@ -52,17 +54,6 @@ pub(crate) enum ListOrder {
 impl ListOrder {
     fn depends_on_type(self) -> bool {
         matches!(self, Self::IgnoredInSets | Self::IgnoredInHashCollections)
-    }
-}
-
-/// An error while hashing a value.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct DigestError(String);
-
-impl ser::Error for DigestError {
-    fn custom<T: Display>(reason: T) -> Self {
-        Self(reason.to_string())
     }
 }
 
@@ -254,31 +245,6 @@ struct HashingSerializer {
     /// The number of elements in the compound value that ended last.
     last_count: u64,
     collector: HashCollector,
-}
-
-/// A type tag that separates values with equal bits. The discriminants are hashed, so do not
-/// reorder the variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ValueKind {
-    Bool,
-    Int,
-    Float,
-    Text,
-    Bytes,
-    None,
-    Some,
-    Unit,
-    Variant,
-    List,
-    Map,
-    /// A field omitted by `skip_serializing_if`.
-    Skipped,
-    /// A struct or tuple, whose element order is always significant.
-    Fields,
-    /// A 128-bit integer. Used only in the observed schema.
-    Int128,
-    /// A list whose order is ignored. Used only in the observed schema.
-    UnorderedList,
 }
 
 /// Combines two words by multiplying them and XORing the halves of the 128-bit product.

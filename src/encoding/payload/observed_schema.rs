@@ -8,8 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::hasher::ValueKind;
-
 /// Packs two sorts of observation into one `u32`. A number below this one is the index of a field
 /// or variant. Any other is a [`ValueKind`], encoded as `KIND_STRIDE * (depth + 1) + kind`, where
 /// `depth` counts the collections between the field and the value.
@@ -119,6 +117,31 @@ impl ObservedSchema {
             .map(|(key, observations)| (key.join("."), observations.clone()))
             .collect()
     }
+}
+
+/// A type tag that separates values with equal bits. The discriminants are hashed, so do not
+/// reorder the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ValueKind {
+    Bool,
+    Int,
+    Float,
+    Text,
+    Bytes,
+    None,
+    Some,
+    Unit,
+    Variant,
+    List,
+    Map,
+    /// A field omitted by `skip_serializing_if`.
+    Skipped,
+    /// A struct or tuple, whose element order is always significant.
+    Fields,
+    /// A 128-bit integer. Used only in the observed schema.
+    Int128,
+    /// A list whose order is ignored. Used only in the observed schema.
+    UnorderedList,
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use super::msgpack::{Token, next_token};
-use super::{Encoding, NestingLimit, msgpack, read_row, write_row};
+pub use super::token::{Token, next_token};
+use super::{Encoding, NestingLimit, msgpack, read_row, token, write_row};
 
 /// Encodes a value like a table row, which says what its encoding is. Returns `None` if the value
 /// would not survive a round trip.
@@ -32,7 +32,7 @@ pub fn to_msgpack<T: Serialize>(value: &T) -> Option<Vec<u8>> {
 /// Returns the input after its first value, or `None` if that is malformed or nested more deeply
 /// than a state may be.
 pub fn skip_value(bytes: &[u8]) -> Option<&[u8]> {
-    msgpack::skip_value(bytes, msgpack::STATE_DEPTH_MAX)
+    token::skip_value(bytes, msgpack::STATE_DEPTH_MAX)
 }
 
 /// Decodes plain MessagePack.

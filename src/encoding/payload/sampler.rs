@@ -5,7 +5,7 @@
 
 use std::io;
 
-use super::msgpack::{Token, next_token};
+use super::token::{Token, next_token};
 
 /// The number of items that a list or map always keeps. No struct or tuple has that many, so only
 /// collections are shortened.

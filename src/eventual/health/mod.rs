@@ -17,7 +17,7 @@ use super::{
     store::{ProtocolStore, snapshot_file::position_of},
 };
 use crate::{
-    machine::erased::catch_panic,
+    error::panic::catch_panic,
     runtime::Runtime,
     state_checks::{replay_check::ReplayCheck, state_monitor::StateMonitor},
     telemetry::metric::NodeMetrics,

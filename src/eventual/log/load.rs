@@ -1,5 +1,5 @@
-//! Loads the log at startup: scans the operation log, without modifying it, to rebuild its in-memory state and
-//! collect what the node needs at startup.
+//! Scans the operation log, without modifying it, to rebuild its in-memory state and collect
+//! what the node needs at startup.
 //!
 //! Each log record stores the incarnation that wrote it in place of a Raft term.
 

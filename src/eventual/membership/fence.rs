@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{
-    handshake::HandshakeResponse,
+    messages::HandshakeResponse,
     probe::PeerProber,
     rules::{self, LocalNode, Reaction},
 };

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::handshake::{HandshakeRequest, HandshakeResponse};
+use super::messages::{HandshakeRequest, HandshakeResponse};
 use crate::{
     config::mode::Mode,
     error::{Error, StartError},

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::{
     admission::Admission,
     encoding::payload::{Encoding, Payload},
-    error::Error,
+    error::{Error, panic::catch_panic},
     eventual::{
         context::EventualContext,
         propose::Token,
@@ -19,7 +19,7 @@ use crate::{
         backend::{encode_query, query_error},
         require_runtime,
     },
-    machine::erased::{StateReader, catch_panic},
+    machine::erased::StateReader,
     runtime::{Instant, Runtime, yield_now},
     transport::reply_budget,
 };

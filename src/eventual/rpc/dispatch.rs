@@ -14,7 +14,7 @@ use crate::{
     eventual::{
         Eventual,
         context::halfway_to,
-        membership::{change::nodes_removed_by, handshake::HandshakeRequest},
+        membership::{change::nodes_removed_by, messages::HandshakeRequest},
         propose::Token,
         requests::{
             read::ReadService,

@@ -13,7 +13,7 @@ use crate::{
     encoding::codec,
     error::Error,
     eventual::{
-        membership::handshake::HandshakeRequest,
+        membership::messages::HandshakeRequest,
         propose::Token,
         requests::receipt::{ReceiptRequest, WriteWithReceipt},
         types::paxos::PaxosRequest,

@@ -32,7 +32,6 @@ use self::{
     outline::{Change, Outline},
     schedule::{Schedule, TypeRecord},
 };
-use super::erased::catch_panic;
 use crate::{
     encoding::{
         codec::CodecError,
@@ -43,6 +42,7 @@ use crate::{
             short_type_name,
         },
     },
+    error::panic::catch_panic,
     schema::Transparency,
     telemetry::warn_once::warn_once,
 };

@@ -11,7 +11,10 @@ use std::{
 
 use serde::{Serialize, ser};
 
-use crate::encoding::payload::hasher::{DigestError, ListOrder, digest};
+use crate::encoding::payload::{
+    field_hashes::DigestError,
+    hasher::{ListOrder, digest},
+};
 
 /// A difference between a value and its copy, with the dotted path of the field.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

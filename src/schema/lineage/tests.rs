@@ -1,8 +1,9 @@
 //! Tests which builds may continue from a state.
 
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::*;
+use crate::schema::Schema;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Shop")]

@@ -34,9 +34,9 @@ use crate::{
     command::applier::Applier,
     config::Config,
     encoding::payload::{Encoding, field_hashes::in_field},
-    error::StartError,
+    error::{StartError, panic::catch_panic},
     machine::{
-        erased::{MachineVtable, catch_panic},
+        erased::MachineVtable,
         table::{accepting_unsupported_keys, take_dirty_bytes, with_sampled_rows},
     },
     runtime::{self, Instant, Runtime, low_priority, test_hooks::dry_run::as_dry_run},

@@ -4,8 +4,7 @@ use std::io;
 
 use super::RunningBuild;
 use crate::{
-    command::applier::Applier,
-    machine::erased::{MachineVtable, catch_panic},
+    command::applier::Applier, error::panic::catch_panic, machine::erased::MachineVtable,
     storage::state_record::StateRecord,
 };
 

@@ -7,8 +7,9 @@ use super::{ACCEPT_ENV, ReplayOptions, RunningBuild, format_build_id, is_accepte
 use crate::{
     command::applier::Applier,
     encoding::payload::field_hashes::in_field,
+    error::panic::catch_panic,
     machine::{
-        erased::{MachineVtable, catch_panic},
+        erased::MachineVtable,
         table::{take_dirty_bytes, with_normalized_rows},
     },
     schema::app_schema::fingerprint,

@@ -14,7 +14,7 @@ use std::{
 use super::ReplayCheck;
 use crate::{
     command::applier::Applier,
-    machine::erased::catch_panic,
+    error::panic::catch_panic,
     runtime::{Instant, Runtime, low_priority},
     state_checks::timed_hashes::TimedHashes,
     storage::state_record::StateRecord,

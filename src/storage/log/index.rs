@@ -1,7 +1,7 @@
 //! The in-memory index of the write-ahead log, which maps entries to their locations on disk.
 //!
-//! The index is built while the log is loaded, and updated as records are written. An entry is *live*
-//! unless it has been truncated or purged.
+//! The index is built while the log is loaded, and updated as records are written. An entry is
+//! *live* unless it has been truncated or purged.
 //!
 //! Positions increase with the entry index, because the replacement for a truncated entry is
 //! appended after it. Every segment before the one with the first live entry is therefore obsolete.

@@ -28,7 +28,7 @@ use crate::{
         proposal::{Proposal, ProposalKind},
     },
     error::Error,
-    handle::leadership::{LeaderTaskRun, Leadership},
+    handle::leadership_backend::{LeaderTaskRun, Leadership},
     runtime::{
         Instant, Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},

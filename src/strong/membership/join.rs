@@ -14,8 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 use openraft::{ChangeMembers, Membership};
 
 use super::{
-    MembershipService, admin::RemovedVoters, learner::JoinRole,
-    precondition::MembershipPrecondition,
+    MembershipService, RemovedVoters, learner::JoinRole, precondition::MembershipPrecondition,
 };
 use crate::{
     error::{Error, ErrorCode},

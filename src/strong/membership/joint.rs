@@ -12,7 +12,7 @@ use openraft::{
     membership::RaftMembershipEdit,
 };
 
-use super::{MembershipService, admin::RemovedVoters, precondition::MembershipPrecondition};
+use super::{MembershipService, RemovedVoters, precondition::MembershipPrecondition};
 use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,

@@ -81,3 +81,12 @@ impl<R: Runtime> MembershipService<R> {
         })
     }
 }
+
+/// What becomes of the voters that a membership change removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RemovedVoters {
+    /// They stay in the cluster as learners.
+    Demote,
+    /// They leave the cluster.
+    Evict,
+}

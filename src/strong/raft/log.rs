@@ -27,20 +27,16 @@ use tokio::sync::oneshot;
 
 use super::{
     network::RaftClientFactory,
-    read_ahead,
+    read_ahead::{self, read_entries},
     slow_vote::SlowDiskElection,
     types::{
-        TypeConfig, log_id_from_raft, log_id_to_raft, to_entry, to_record, vote_from_raft,
-        vote_to_raft,
+        TypeConfig, log_id_from_raft, log_id_to_raft, to_record, vote_from_raft, vote_to_raft,
     },
 };
 use crate::{
     runtime::{
         Instant, Runtime,
-        test_hooks::{
-            buggify::{BuggifyPoint, buggify},
-            injected_bugs::{Bug, bug_injected},
-        },
+        test_hooks::injected_bugs::{Bug, bug_injected},
     },
     storage::{FlushCallback, LogStore, Record},
     strong::stats::NodeStats,
@@ -114,29 +110,6 @@ impl<R: Runtime> RaftLog<R> {
         }
         entries
     }
-}
-
-/// Reads up to `bytes_max` of entries from the cache, or on a miss, from the disk. `u64::MAX` means
-/// that the caller needs the whole range.
-pub(super) async fn read_entries<R: Runtime>(
-    store: &Arc<dyn LogStore>,
-    stats: &NodeStats<R>,
-    range: Range<u64>,
-    bytes_max: u64,
-) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
-    // In simulation, sometimes read only one entry, or bypass the cache.
-    let is_small = bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
-    let bytes_max = if is_small { 1 } else { bytes_max };
-    let cached = store.read_recent(range.clone(), bytes_max);
-    let records = match cached.filter(|_| !buggify(BuggifyPoint::CacheMiss)) {
-        Some(records) => records,
-        None => {
-            let store = store.clone();
-            let read = R::blocking(move || store.read(range, bytes_max)).await?;
-            read.map_err(|error| stats.record_disk_error(error))?
-        }
-    };
-    records.into_iter().map(to_entry::<R>).collect()
 }
 
 fn to_range(bounds: &impl RangeBounds<u64>) -> Range<u64> {

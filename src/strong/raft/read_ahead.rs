@@ -4,14 +4,11 @@
 //! commands and a slow `apply`, that would take gigabytes. So openraft gets placeholders for large
 //! entries, and the state machine reads each of them again when its turn comes.
 
-use std::{io, sync::Arc};
+use std::{io, ops::Range, sync::Arc};
 
 use openraft::{EntryPayload, alias::EntryOf};
 
-use super::{
-    log::read_entries,
-    types::{TypeConfig, log_id_from_raft, payload_bytes},
-};
+use super::types::{TypeConfig, log_id_from_raft, payload_bytes, to_entry};
 use crate::{
     command::batch::ProposalBatch,
     runtime::{
@@ -54,4 +51,27 @@ pub(super) async fn reload<R: Runtime>(
     stored
         .filter(|stored| stored.log_id == entry.log_id)
         .ok_or_else(|| io::Error::other(format!("the committed entry {id} is not in the log")))
+}
+
+/// Reads up to `bytes_max` of entries from the cache, or on a miss, from the disk. `u64::MAX` means
+/// that the caller needs the whole range.
+pub(super) async fn read_entries<R: Runtime>(
+    store: &Arc<dyn LogStore>,
+    stats: &NodeStats<R>,
+    range: Range<u64>,
+    bytes_max: u64,
+) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
+    // In simulation, sometimes read only one entry, or bypass the cache.
+    let is_small = bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
+    let bytes_max = if is_small { 1 } else { bytes_max };
+    let cached = store.read_recent(range.clone(), bytes_max);
+    let records = match cached.filter(|_| !buggify(BuggifyPoint::CacheMiss)) {
+        Some(records) => records,
+        None => {
+            let store = store.clone();
+            let read = R::blocking(move || store.read(range, bytes_max)).await?;
+            read.map_err(|error| stats.record_disk_error(error))?
+        }
+    };
+    records.into_iter().map(to_entry::<R>).collect()
 }

@@ -29,8 +29,8 @@ use crate::{
         session::DedupResult,
     },
     encoding::payload::field_hashes::in_field,
-    error::StartError,
-    machine::erased::{MachineVtable, catch_panic},
+    error::{StartError, panic::catch_panic},
+    machine::erased::MachineVtable,
     runtime::TokioRuntime,
     state_checks::replay_check::{Comparison, compare_with_record},
     storage::{

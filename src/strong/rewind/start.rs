@@ -8,8 +8,8 @@ use std::{io, path::Path};
 use super::{COPY_AGAIN, DataCopy, State, advise_new_copy, refusal};
 use crate::{
     command::{applier::Applier, backup::decode_backup},
-    error::StartError,
-    machine::{erased::catch_panic, table::with_normalized_rows},
+    error::{StartError, panic::catch_panic},
+    machine::table::with_normalized_rows,
     runtime::TokioRuntime,
     storage::backup::{self, VerifiedBackup},
     strong::{load::SavedState, raft::types::decode_membership},

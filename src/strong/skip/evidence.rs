@@ -8,7 +8,8 @@ use openraft::{EntryPayload, Membership};
 use super::{LOG_READ_BYTES, next_index};
 use crate::{
     command::proposal::{Proposal, ProposalKind},
-    machine::{erased::catch_panic, table::take_dirty_bytes},
+    error::panic::catch_panic,
+    machine::table::take_dirty_bytes,
     runtime::Runtime,
     status::{
         skip::{Evidence, Stance},

@@ -21,7 +21,7 @@ use super::{
     dns::Resolved,
     handshake::{self, Responder},
     happy_eyeballs::connect_any,
-    link::LinkTarget,
+    link_target::LinkTarget,
     socket,
     stream::{FrameReader, StreamError},
 };

@@ -6,7 +6,7 @@ use super::{
     crash_disk::{CrashDisk, Image},
     *,
 };
-use crate::{error::ErrorCode, machine::erased::catch_panic};
+use crate::error::{ErrorCode, panic::catch_panic};
 
 const TABLES: &str = "tables";
 const SUMS: &str = "tables.sums";

@@ -5,23 +5,10 @@
 
 use std::collections::VecDeque;
 
-use super::{Submission, window::Work};
-
-/// Which submission goes next. Except with `Arrival`, the priority lane may start every other batch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Order {
-    /// The queue has held nothing back since it was last empty.
-    #[default]
-    Arrival,
-    OldestFirst,
-    /// Many callers cancel, so the oldest writes would finish just too late for theirs. The newest
-    /// write takes the turn of each cancelled one, and all others keep their turn.
-    ReplaceCancelled,
-    /// The priority lane is not shed, so it starts no more than every other batch.
-    Shedding,
-    /// An overload probably lasts, and accepted writes must stay fast.
-    NewestFirst,
-}
+use super::{
+    Submission,
+    window::{Order, Work},
+};
 
 /// Where in the lanes a submission is.
 #[derive(Clone, Copy)]

@@ -30,8 +30,8 @@ use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 
 use self::{
-    lanes::{Lanes, Order},
-    window::{Backlog, Limit, Window, Work, entry_commands_max, is_long_ago, is_patient},
+    lanes::Lanes,
+    window::{Backlog, Limit, Order, Window, Work, entry_commands_max, is_long_ago, is_patient},
 };
 use crate::{
     command::{
@@ -41,7 +41,7 @@ use crate::{
         version::ClusterVersion,
     },
     error::{Error, overloaded},
-    handle::leadership::TermGuard,
+    handle::leadership_backend::TermGuard,
     runtime::{
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use super::*;
-use crate::{command::proposal::ProposalKind, handle::leadership::LeaderTaskRun};
+use crate::{command::proposal::ProposalKind, handle::leadership_backend::LeaderTaskRun};
 
 fn proposal(n: u64, bytes: usize) -> Proposal {
     let origin = ProposalKind::Session { session_id: 1, sequence: n, retry_floor: 0 };

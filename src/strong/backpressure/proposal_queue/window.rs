@@ -21,7 +21,6 @@ use std::{
     time::Duration,
 };
 
-use super::lanes::Order;
 use crate::{
     command::proposal::Proposal,
     strong::stats::apply_window::{Pace, WORK_MAX},
@@ -402,6 +401,22 @@ pub(crate) fn hold_time_max(time: Duration) -> Duration {
         return time.saturating_sub(DEADLINE_MARGIN);
     }
     time.saturating_sub(2 * WORK_MAX).clamp(time / 8, time / 2)
+}
+
+/// Which submission goes next. Except with `Arrival`, the priority lane may start every other batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Order {
+    /// The queue has held nothing back since it was last empty.
+    #[default]
+    Arrival,
+    OldestFirst,
+    /// Many callers cancel, so the oldest writes would finish just too late for theirs. The newest
+    /// write takes the turn of each cancelled one, and all others keep their turn.
+    ReplaceCancelled,
+    /// The priority lane is not shed, so it starts no more than every other batch.
+    Shedding,
+    /// An overload probably lasts, and accepted writes must stay fast.
+    NewestFirst,
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use crate::{
     },
     encoding::payload::{Encoding, Payload},
     error::{Error, ErrorCode},
-    handle::{leadership::TermGuard, require_runtime},
+    handle::{leadership_backend::TermGuard, require_runtime},
     runtime::{
         BoxFuture, Instant, Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
