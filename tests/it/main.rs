@@ -13,3 +13,4 @@ mod operations;
 mod replication;
 mod support;
 mod tidy;
+mod tour;

@@ -29,28 +29,6 @@ async fn write_on_any_node_replicates_to_all() {
     }
 }
 
-/// This is the key difference from strong mode: both sides of a partition spend the same money, and
-/// both report success. After the partition heals, one of the responses is revoked.
-#[tokio::test(start_paused = true)]
-async fn double_spend_during_partition_revokes_one_payment() {
-    let cluster = EventualCluster::start(Config::default()).await;
-    cluster.isolate(3);
-    assert_eq!(cluster.pay(1, 80).await, Ok(20));
-    TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
-    assert_eq!(cluster.pay(3, 90).await, Ok(10), "node 3 has not seen the first payment");
-    let before = cluster.final_count(1);
-    assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 100, "neither payment is final");
-    cluster.network.heal();
-    cluster.converge().await;
-    let funds = cluster.funds(1).await;
-    assert_eq!(funds, 20, "the earlier payment stands");
-    for id in IDS {
-        assert_eq!(cluster.funds(id).await, funds);
-        assert!(cluster.final_count(id) > before);
-    }
-    assert!(cluster.nodes.values().map(|node| node.status().revised).sum::<u64>() > 0);
-}
-
 /// Two partitioned replicas each accept a write with the same idempotency key. After the partition
 /// heals, it takes effect only once on every replica.
 #[tokio::test(start_paused = true)]

@@ -135,41 +135,6 @@ async fn manual_snapshot_is_durable() {
     assert_eq!(cluster.increment(leader, 19, 1).await, Ok(2));
 }
 
-/// A follower that needs purged entries receives the snapshot in chunks and the rest from the log,
-/// and then counts toward the quorum again.
-#[tokio::test(start_paused = true)]
-async fn lagging_follower_catches_up_from_snapshot_and_log() {
-    let mut cluster = Cluster::new(3, small_log_config());
-    let traffic = cluster.record_traffic();
-    cluster.start_all().await;
-    let leader = cluster.leader().await;
-    let (lagging, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
-
-    write_keys(&cluster, leader, 0..5).await;
-    cluster.isolate(lagging);
-    write_keys(&cluster, leader, 0..220).await;
-    eventually("the entries that the follower needs are purged", || {
-        cluster.status(leader).purged.is_some_and(|id| id.index > 100)
-    })
-    .await;
-
-    let before = traffic.requests(Kind::Snapshot).len();
-    cluster.network.heal();
-    assert_eq!(cluster.converged_value(219).await, 1);
-    let chunks = traffic.requests(Kind::Snapshot).len() - before;
-    assert!(chunks > 2, "{chunks} chunks");
-    assert!(
-        cluster.status(lagging).applied > cluster.status(lagging).snapshot,
-        "later entries come from the log"
-    );
-
-    cluster.crash(other).await;
-    assert_eq!(cluster.increment(lagging, 0, 1).await, Ok(3), "the node counts toward the quorum");
-    cluster.crash(lagging).await;
-    cluster.start_node(lagging).await;
-    assert_eq!(cluster.converged_value(0).await, 3);
-}
-
 async fn cluster_with_faulty_disks(config: Config) -> (Cluster, DiskFaults) {
     let mut cluster = Cluster::new(3, config);
     let faults = cluster.use_faulty_disks();
