@@ -2,7 +2,6 @@
 
 mod api;
 mod bad_input;
-mod compat;
 mod degraded;
 mod eventual;
 mod failures;
@@ -14,3 +13,4 @@ mod replication;
 mod support;
 mod tidy;
 mod tour;
+mod upgrades;

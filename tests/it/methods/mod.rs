@@ -2,4 +2,3 @@
 
 mod calls;
 mod compile_errors;
-mod evolution;

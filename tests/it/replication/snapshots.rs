@@ -7,7 +7,6 @@ use sixbells::{
     Config, Error,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
-    transport::Kind,
 };
 
 use crate::support::{Cluster, Command, DiskFaults, FaultyDisk, eventually, real_time, sleep_secs};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sixbells::StateMachine;
+use sixbells::{Handle, StateMachine};
 
 #[derive(Clone, Default, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Shop {
@@ -59,15 +59,15 @@ impl StateMachine for Shop {
     }
 }
 
-/// The four kinds of data directory, as (name, whether it uses strong mode, log engine).
-pub(crate) const DATA_DIR_KINDS: [(&str, bool, sixbells::LogEngine); 4] = [
-    ("strong-wal", true, sixbells::LogEngine::Wal),
-    ("strong-sled", true, sixbells::LogEngine::Sled),
-    ("eventual-wal", false, sixbells::LogEngine::Wal),
-    ("eventual-sled", false, sixbells::LogEngine::Sled),
-];
-
 /// The query result after the 300 rounds of the workload: (items, total stock, orders).
 pub(crate) const EXPECTED: (u64, i64, usize) = (7, EXPECTED_STOCK, EXPECTED_ORDERS);
 const EXPECTED_STOCK: i64 = 300 * 5 - 300 * 2;
 const EXPECTED_ORDERS: usize = 300 + 60;
+
+/// Checks that the state is complete, a retry is deduplicated, and new writes succeed.
+pub(crate) async fn check_state(shop: &Handle<Shop>) {
+    assert_eq!(shop.read(()).await, Ok(EXPECTED));
+    shop.write_once_checked("order 299", Command::Take("item 5".into(), 2)).await.unwrap();
+    assert_eq!(shop.read(()).await, Ok(EXPECTED), "the retry was applied again");
+    assert_eq!(shop.write(Command::Note(vec![1])).await, Ok(Reply::Noted(1)));
+}

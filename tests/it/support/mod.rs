@@ -17,6 +17,7 @@ mod recording_transport;
 mod slow_link;
 pub(crate) mod tar;
 mod tcp_cluster;
+pub(crate) mod till;
 mod tokio_delegate;
 mod wait;
 

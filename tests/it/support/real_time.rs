@@ -48,13 +48,6 @@ pub(crate) fn single_node<S: StateMachine>(dir: impl AsRef<Path>) -> Builder<S> 
     builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
 }
 
-/// Forms a cluster of one node in `dir`, and stops it. The directory then has a log.
-pub(crate) async fn found_single_node<S: StateMachine>(dir: impl AsRef<Path>) {
-    let node = single_node::<S>(dir).start().await.unwrap();
-    super::with_retries(async || node.read_with(|_| ()).await).await;
-    node.shutdown().await;
-}
-
 /// Returns the findings, except those that a busy machine rightly causes in a healthy cluster.
 pub(crate) fn findings(why: &Why) -> Vec<&Finding> {
     const SLOWNESS: [Cause; 4] =

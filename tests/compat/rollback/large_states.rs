@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, path::Path};
 use serde::{Deserialize, Serialize};
 use sixbells::{StateMachine, Table};
 
-use crate::support::{eventually, real_time, tar, with_retries};
+use crate::{
+    data_dirs::found_single_node,
+    support::{eventually, real_time, tar, with_retries},
+};
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename = "Row")]
@@ -82,7 +85,7 @@ impl<S: StateMachine<Command = Fill, Response = (), Query = (), Answer = usize>>
 
 /// Upgrades a node in `dir` and fills it. Leaves a snapshot in `data`, and the file `backup`.
 async fn upgrade_and_fill<Old: Shop, New: Shop>(dir: &Path, fill: Fill) {
-    real_time::found_single_node::<Old>(dir.join("data")).await;
+    found_single_node::<Old>(dir.join("data")).await;
     let node = real_time::single_node::<New>(dir.join("data")).start().await.unwrap();
     with_retries(async || node.handle().write_once_checked("fill", fill).await).await;
     node.snapshot().await.unwrap();

@@ -2,23 +2,22 @@
 //!
 //! Each directory in `tests/compat/data` is named after the commit that wrote it. To add fixtures for
 //! a new format, run
-//! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it -- --ignored
+//! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test compat -- --ignored
 //! data_of_this_release`.
 
 use std::{future::pending, path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use sixbells::{
-    Builder, Handle, LogEngine, Node,
+    Builder, Handle, LogEngine,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
 use tokio::sync::Notify;
 
 use crate::support::{
-    eventually,
-    fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
-    free_ports, real_time, tar, with_retries,
+    fixture_machine::{Command, Shop, check_state},
+    real_time, tar, with_retries,
 };
 
 /// The directory that holds the fixtures of released builds.
@@ -27,13 +26,13 @@ const FIXTURES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/da
 /// The environment variable that names a directory in which to save this build's fixtures.
 const SAVE_DIR_VAR: &str = "SIXBELLS_KEEP";
 
-/// Checks that the state is complete, a retry is deduplicated, and new writes succeed.
-async fn check_state(shop: &Handle<Shop>) {
-    assert_eq!(shop.read(()).await, Ok(EXPECTED));
-    shop.write_once_checked("order 299", Command::Take("item 5".into(), 2)).await.unwrap();
-    assert_eq!(shop.read(()).await, Ok(EXPECTED), "the retry was applied again");
-    assert_eq!(shop.write(Command::Note(vec![1])).await, Ok(Reply::Noted(1)));
-}
+/// The four kinds of data directory, as (name, whether it uses strong mode, log engine).
+const DATA_DIR_KINDS: [(&str, bool, LogEngine); 4] = [
+    ("strong-wal", true, LogEngine::Wal),
+    ("strong-sled", true, LogEngine::Sled),
+    ("eventual-wal", false, LogEngine::Wal),
+    ("eventual-sled", false, LogEngine::Sled),
+];
 
 /// The file name of the backup within a set of fixtures.
 const BACKUP: &str = "shop.backup";
@@ -94,31 +93,7 @@ async fn data_of_every_release_is_readable() {
     }
 }
 
-#[tokio::test]
-async fn released_data_starts_as_a_replica_and_heals() {
-    let dir = tempfile::tempdir().unwrap();
-    tar::unpack(format!("{FIXTURES_DIR}/6b5308b/strong-wal.tar.gz"), dir.path());
-    let addrs = free_ports(3);
-    let start = async |index: usize, volume: &str| {
-        let builder = Node::<Shop>::replica(&addrs).advertise(&addrs[index]);
-        let builder = builder.config(real_time::cluster_config()).data_dir(dir.path().join(volume));
-        builder.heal_interval(Duration::ZERO).start().await.unwrap()
-    };
-
-    let founder = start(0, "strong-wal").await;
-    eventually("the new address is recorded", || {
-        founder.status().voters.get(&1).is_some_and(|voter| voter.addr == addrs[0])
-    })
-    .await;
-    let _others = [start(1, "second").await, start(2, "third").await];
-    founder.shutdown().await;
-    let healed = start(0, "empty").await;
-
-    assert_eq!(healed.status().id, 101);
-    check_state(&healed.handle()).await;
-}
-
-/// Writes the commands that produce [`EXPECTED`].
+/// Writes the commands that produce `fixture_machine::EXPECTED`.
 async fn run_workload(shop: &Handle<Shop>) {
     for round in 0..300 {
         let item = format!("item {}", round % 7);

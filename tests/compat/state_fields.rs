@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, fmt::Debug, path::Path};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sixbells::{Config, Node, StartError, StateMachine, Table};
 
-use crate::support::{Hosts, IDS, eventually, logging, real_time, sleep_secs, tar, with_retries};
+use crate::{
+    data_dirs::found_single_node,
+    support::{Hosts, IDS, eventually, logging, real_time, sleep_secs, tar, with_retries},
+};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename = "Row")]
@@ -322,7 +325,7 @@ async fn defaults_of_every_release_allow_a_rollback() {
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("defaults");
-        real_time::found_single_node::<Till<PlainRow>>(&data).await;
+        found_single_node::<Till<PlainRow>>(&data).await;
         let node = real_time::single_node::<Till<Ticket>>(&data).start().await.unwrap();
         with_retries(async || node.handle().write_once_checked("snapshot", UNSET).await).await;
         node.snapshot().await.unwrap();
@@ -384,7 +387,7 @@ async fn rollback_that_drops_tables_is_refused_only_if_they_have_rows() {
 
     for tip in [0, 7] {
         let dir = tempfile::tempdir().unwrap();
-        real_time::found_single_node::<Plain>(&dir).await;
+        found_single_node::<Plain>(&dir).await;
         let node = real_time::single_node::<Shop>(&dir).start().await.unwrap();
         with_retries(async || node.handle().write((1, tip)).await).await;
         node.snapshot().await.unwrap();

@@ -1,158 +1,26 @@
 //! Tests application versions whose schemas differ even though `RELEASE` was not incremented. No
 //! member may stop, and no value may be lost.
 
-use std::{collections::BTreeMap, marker::PhantomData};
+use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use sixbells::{Config, Error, ErrorCode, Node, Refusal, StateMachine};
+use serde::{Deserialize, Serialize};
+use sixbells::{ErrorCode, StateMachine};
 
-use crate::support::{Hosts, addr, assert_refused_with, eventually, with_retries};
-
-/// The command type of one application version. Each command adds an amount to the sum.
-trait VersionedCommand:
-    Clone + std::fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static
-{
-    const RELEASE: u32 = 0;
-    const MAY_LOSE: &[&str] = &[];
-    fn adds(self) -> u64;
-}
-
-/// A running sum. A query returns what a command would return, without applying it.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(bound = "")]
-struct Till<P> {
-    sum: u64,
-    #[serde(skip)]
-    program: PhantomData<P>,
-}
-
-impl<P> Default for Till<P> {
-    fn default() -> Self {
-        Self { sum: 0, program: PhantomData }
-    }
-}
-
-impl<P: VersionedCommand> StateMachine for Till<P> {
-    const RELEASE: u32 = P::RELEASE;
-    const MAY_LOSE: &[&str] = P::MAY_LOSE;
-    type Command = P;
-    type Response = u64;
-    type Query = P;
-    type Answer = u64;
-
-    fn apply(&mut self, command: P) -> u64 {
-        self.sum += command.adds();
-        self.sum
-    }
-
-    fn query(&self, query: P) -> u64 {
-        self.sum + query.adds()
-    }
-}
-
-macro_rules! programs {
-    ($($name:ident $release:literal $(- $removed:literal)? { $($variants:tt)* } { $($adds:tt)* })*) => {$(
-        #[derive(Clone, Debug, Serialize, Deserialize)]
-        #[serde(rename = "Command")]
-        enum $name { $($variants)* }
-
-        impl VersionedCommand for $name {
-            const RELEASE: u32 = $release;
-            const MAY_LOSE: &[&str] = &[$($removed)?];
-            fn adds(self) -> u64 {
-                match self { $($adds)* }
-            }
-        }
-    )*};
-}
+use crate::support::{
+    addr, assert_refused_with, eventually,
+    till::{
+        More, Old, PAY, Renamed, Till, VersionedCommand, assert_not_upgraded, hosts, make_leader,
+        pay, programs, start_three_old_nodes, with_one_payment,
+    },
+    with_retries,
+};
 
 programs! {
-    Old 0 { Pay { amount: u64 }, Tip } { Self::Pay { amount } => amount, Self::Tip => 1 }
-    More 0 { Pay { amount: u64, #[serde(default)] fee: u64 }, Tip, Gift(u64) }
-        { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1, Self::Gift(gift) => gift }
     Raised 1 { Pay { amount: u64, #[serde(default)] fee: u64 }, Tip } { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1 }
     Signed 0 { Pay { amount: u64, #[serde(skip_deserializing)] by: u64 }, Tip } { Self::Pay { amount, by } => amount + by, Self::Tip => 1 }
     Noted 0 { Pay { amount: u64, note: Option<String> } } { Self::Pay { amount, .. } => amount }
     Fewer 0 { Pay { amount: u64 } } { Self::Pay { amount } => amount }
     Bare 0 - "Command::Pay.amount" { Pay {}, Tip } { Self::Pay {} => 100, Self::Tip => 1 }
-    Renamed 0 { Pay { #[serde(default)] cents: u64 }, Tip } { Self::Pay { cents } => cents, Self::Tip => 1 }
-}
-
-const PAY: Old = Old::Pay { amount: 100 };
-
-fn hosts(members: u64) -> Hosts {
-    Hosts::new(members, Config { state_hash_entries: 5, ..Config::default() })
-}
-
-/// Starts three members on the old version and commits one payment. The members then know each
-/// other's schemas.
-async fn start_three_old_nodes(cluster: &mut Hosts) -> [Node<Till<Old>>; 3] {
-    let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
-    pay(&nodes[0], "first", PAY).await;
-    nodes
-}
-
-/// Prepares a single stopped node that has applied one payment on the old version.
-async fn with_one_payment() -> Hosts {
-    let mut cluster = hosts(1);
-    let old = cluster.start(1).await;
-    pay(&old, "first", PAY).await;
-    old.shutdown().await;
-    cluster
-}
-
-async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -> u64 {
-    with_retries(async || node.handle().write_once_checked(key, command.clone()).await).await
-}
-
-/// Transfers leadership to `node`. The leader rejects the transfer until it can reach `node` and
-/// `node` has caught up, which takes a while after a restart.
-async fn make_leader<S: StateMachine>(node: &Node<S>) {
-    with_retries(async || match node.transfer_leadership(node.status().id).await {
-        Err(error) if error.refusal() == Some(Refusal::NotNow) => {
-            Err(Error::Unavailable(error.to_string().into()))
-        }
-        result => result,
-    })
-    .await;
-}
-
-fn assert_not_upgraded(error: Result<u64, Error>, expected: &str) {
-    let error = error.unwrap_err();
-    assert_eq!(error.refusal(), Some(Refusal::NotUpgraded), "{error}");
-    assert!(error.to_string().contains(expected), "{error}");
-}
-
-/// Committing a new variant would stop the old members, and they would ignore a new field.
-#[tokio::test(start_paused = true)]
-async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
-    let mut cluster = hosts(3);
-    let [node1, node2, node3] = start_three_old_nodes(&mut cluster).await;
-    node1.shutdown().await;
-    let node1 = cluster.start::<Till<More>>(1).await;
-    make_leader(&node1).await;
-    assert_not_upgraded(node1.handle().write(More::Gift(5)).await, "unknown variant `Gift`");
-    assert_not_upgraded(
-        node1.handle().write(More::Pay { amount: 100, fee: 30 }).await,
-        "`Command::Pay.fee`",
-    );
-    assert_eq!(pay(&node1, "second", More::Pay { amount: 100, fee: 0 }).await, 200);
-
-    make_leader(&node3).await;
-    assert_eq!(pay(&node1, "through the old leader", More::Pay { amount: 0, fee: 0 }).await, 200);
-    make_leader(&node1).await;
-
-    // While the last old member is down, only commands that it might not decode are held back.
-    node2.shutdown().await;
-    let node2 = cluster.start::<Till<More>>(2).await;
-    assert_eq!(node3.status().fault, None);
-    node3.shutdown().await;
-    assert_eq!(pay(&node2, "third", More::Tip).await, 201);
-    let delayed = node1.handle().write(More::Gift(5)).await.unwrap_err();
-    assert!(delayed.is_definite() && delayed.to_string().contains("node 3 last ran"), "{delayed}");
-
-    let node3 = cluster.start::<Till<More>>(3).await;
-    assert_eq!(pay(&node3, "fourth", More::Gift(5)).await, 206);
 }
 
 /// Once such a command is in the log, it would stop every node after the upgrade.
@@ -189,25 +57,6 @@ async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
         [sixbells::why::Cause::NotAMember],
         "{why}"
     );
-}
-
-/// A renamed field with a default would silently decode every stored value as 0.
-#[tokio::test(start_paused = true)]
-async fn renamed_field_prevents_startup_and_joining() {
-    let mut cluster = with_one_payment().await;
-    let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
-    assert!(error.contains("a command in the log has the field `Command::Pay.amount`"), "{error}");
-    let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
-    assert!(
-        error.contains("renamed to `cents`"),
-        "the first failed start must change nothing: {error}"
-    );
-
-    let old = cluster.start::<Till<Old>>(1).await;
-    assert_eq!(pay(&old, "second", PAY).await, 200);
-    let _new = cluster.start::<Till<Renamed>>(2).await;
-    let error = old.add(2, addr(2)).await.unwrap_err().to_string();
-    assert!(error.contains("`Command::Pay.amount`"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
