@@ -67,6 +67,10 @@ pub struct Suite<S: StateMachine> {
     pub last: Vec<S::Query>,
     /// Checks the guarantees of [`EventualSession`](sixbells::EventualSession) in eventual mode.
     pub guarantees: Option<JudgeSessions<S>>,
+    /// Whether the state machine is an application's. It may then contain hash maps, so states are
+    /// compared by content, and it is checked for the usual mistakes. Otherwise states are compared
+    /// byte for byte, which also covers the library's part of a snapshot.
+    pub is_user_machine: bool,
 }
 
 impl<S: StateMachine> Clone for Suite<S> {
@@ -77,6 +81,7 @@ impl<S: StateMachine> Clone for Suite<S> {
             invariants: self.invariants.clone(),
             last: self.last.clone(),
             guarantees: self.guarantees.clone(),
+            is_user_machine: self.is_user_machine,
         }
     }
 }

@@ -93,6 +93,7 @@ impl Jobs {
             invariants: Vec::new(),
             last: Query::all().collect(),
             guarantees: None,
+            is_user_machine: false,
         }
     }
 

@@ -177,6 +177,7 @@ impl<S: StateMachine> Test<S> {
             invariants: Vec::new(),
             last: Vec::new(),
             guarantees: None,
+            is_user_machine: true,
         };
         let mut constraints = PlanConstraints::default();
         // These faults are slow, and test only the library rather than the user's state machine.

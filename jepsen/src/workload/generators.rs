@@ -51,6 +51,7 @@ fn suite<G: Generator<Workbench> + Default + 'static>() -> Suite<Workbench> {
         invariants: Vec::new(),
         last: Vec::new(),
         guarantees: Some(Arc::new(check_session_guarantees)),
+        is_user_machine: false,
     }
 }
 

@@ -29,6 +29,8 @@ fn trace_hash(seed: u64) -> u64 {
     let outcome = campaign().extended_case(seed, SlowKind::supported(Mode::Strong)).run(None);
     let violation = outcome.violation.map(|violation| violation.to_string());
     assert_eq!(violation, None, "seed {seed}");
+    let exemption = "exempt: snapshot bytes were not compared";
+    assert!(!outcome.traces.reached.contains_key(exemption), "only a user's state may vary");
     outcome.traces.hash
 }
 

@@ -5,20 +5,12 @@
 //! injected bug is active. It has no state of its own. It does not report the dry run of a new
 //! build, which runs on a copy of the state.
 
-use std::any::type_name;
-
-use sixbells::{At, StateMachine, plant::is_dry_run};
+use sixbells::{At, plant::is_dry_run};
 
 use crate::{
     machine::instrumented::{self, Witness},
     sim::{Host, Observation, bug::Bug, exemptions::Exemption, world},
 };
-
-/// Whether `S` is defined outside the kit. The kit's own state machines contain no hash maps, so
-/// they are compared byte for byte, which also covers the library's part of a snapshot.
-pub(crate) fn is_user_machine<S>() -> bool {
-    !type_name::<S>().starts_with("sixbells_jepsen::")
-}
 
 /// State machine hooks that report to the current thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -81,8 +73,8 @@ impl Witness for SimObserver {
         world::has_log_order()
     }
 
-    fn compares_content<S: StateMachine>() -> bool {
-        is_user_machine::<S>()
+    fn compares_content() -> bool {
+        world::compares_content()
     }
 
     fn panics(number: u64) -> bool {

@@ -38,11 +38,7 @@ use super::{
     Host, Observation, Replica,
     bug::Bug,
     client::history::{self, Entry, Record, typed},
-    cluster::{
-        backups::BackupFile,
-        observer::{Subject, is_user_machine},
-        upgrade::OldVersion,
-    },
+    cluster::{backups::BackupFile, upgrade::OldVersion},
     invariants::{
         commutativity, convergence,
         oracle::{NOT_DETERMINISTIC, OracleSet, Violation},
@@ -64,7 +60,7 @@ use crate::{
     },
     generator::{Op, Suite},
     history::{Clock, Event},
-    machine::digest::digest,
+    machine::{digest::digest, instrumented::comparable},
 };
 
 /// How far cluster time may be ahead of the true time. Clock samples can travel over slow links.
@@ -264,7 +260,7 @@ pub(super) fn run_inspected<S: StateMachine>(
     let at = run_record.traces.simulated;
 
     // A mistake in the state machine takes precedence, because it explains any other violation.
-    let mistake = check_state_type(&run_record, &inputs.contexts);
+    let mistake = check_state_type(suite, &run_record, &inputs.contexts);
     let (violation, check_counts) = match mistake.or_else(|| run_record.violation.clone()) {
         Some(violation) => (Some(violation), Vec::new()),
         None => {
@@ -293,10 +289,11 @@ pub(super) fn run_inspected<S: StateMachine>(
 
 /// Checks a user's state machine on the commands of a run, even one that ended early.
 fn check_state_type<S: StateMachine>(
+    suite: &Suite<S>,
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
 ) -> Option<Violation> {
-    if !is_user_machine::<S>() {
+    if !suite.is_user_machine {
         return None;
     }
 
@@ -336,7 +333,7 @@ fn simulate_from<S: StateMachine>(
     let run_observer = RunObserver {
         mode: plan.mode,
         checks_cluster_time,
-        ignores_snapshot_bytes: is_user_machine::<S>(),
+        ignores_snapshot_bytes: suite.is_user_machine,
         ..RunObserver::default()
     };
     let run_observer = Rc::new(RefCell::new(run_observer));
@@ -348,6 +345,7 @@ fn simulate_from<S: StateMachine>(
         seed: variation::root(plan.seed),
         mode: plan.mode,
         shuffle: plan.shuffle,
+        compares_content: suite.is_user_machine,
         observer: Some(observer),
         log,
         planted: bug,
@@ -496,8 +494,8 @@ fn check_backups<S: StateMachine>(
     for (index, backup) in backups.iter().rev().take(BACKUPS_MAX).enumerate() {
         let included_keys = &keys[..keys.partition_point(|key| key.at < backup.asked)];
         let restored = backup.restore(plan.seed ^ index as u64, suite, included_keys);
-        let result =
-            restored.and_then(|state| check_restored_state(run_record, contexts, backup, &state));
+        let result = restored
+            .and_then(|state| check_restored_state(suite, run_record, contexts, backup, &state));
         result.map_err(|message| format!("after restoring a backup: {message}"))?;
     }
     Ok(())
@@ -506,6 +504,7 @@ fn check_backups<S: StateMachine>(
 /// Checks that a restored state results from a prefix of the original command order, and that the
 /// prefix includes every write acknowledged before the backup was requested.
 fn check_restored_state<S: StateMachine>(
+    suite: &Suite<S>,
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
     backup: &BackupFile,
@@ -536,7 +535,7 @@ fn check_restored_state<S: StateMachine>(
     let old_ticks = contexts.ticks_before(position).iter();
     let old_ticks = old_ticks.filter(|tick| tick.index() <= Some(backup.last.index));
     old_ticks.chain(&restored.ticks).for_each(|tick| machine.tick(tick));
-    if digest(Subject::<S>::comparable(&machine)) != restored.digest {
+    if digest(comparable(&machine, suite.is_user_machine)) != restored.digest {
         return Err(format!("the state differs from a replay of the first {position} commands"));
     }
     Ok(())
@@ -707,7 +706,7 @@ fn check_replay<S: StateMachine>(
             .map_err(|error| with_earlier_commands(error, history, order))?;
     }
 
-    let state = digest(Subject::<S>::comparable(&machine));
+    let state = digest(comparable(&machine, suite.is_user_machine));
     match replicas.iter().find(|replica| replica.state != state) {
         Some(Replica { node, .. }) => Err(format!(
             "the serialized state of node {node} differs from a replay of its commands; \

@@ -68,6 +68,7 @@ impl BackupFile {
             seed,
             mode: plan.mode,
             shuffle: plan.shuffle,
+            compares_content: suite.is_user_machine,
             observer: Some(observer),
             ..Settings::default()
         };

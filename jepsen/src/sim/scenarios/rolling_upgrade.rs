@@ -69,7 +69,12 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         }
         false
     });
-    let settings = Settings { seed, observer: Some(observer), ..Settings::default() };
+    let settings = Settings {
+        seed,
+        compares_content: suite.is_user_machine,
+        observer: Some(observer),
+        ..Settings::default()
+    };
 
     let (result, _) = World::run(settings, async {
         world::allow_mixed_versions();

@@ -587,6 +587,11 @@ pub fn has_log_order() -> bool {
     with_world(|world| world.settings.mode == Mode::Strong).unwrap_or(false)
 }
 
+/// See [`Settings::compares_content`].
+pub(crate) fn compares_content() -> bool {
+    with_world(|world| world.settings.compares_content).unwrap_or(false)
+}
+
 /// Records a hit of the named coverage point.
 #[doc(alias("cover", "coverage"))]
 pub fn reach(point: &'static str) {

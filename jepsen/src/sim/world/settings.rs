@@ -74,6 +74,8 @@ pub struct Settings {
     pub mode: Mode,
     /// Whether ready tasks run in random order instead of FIFO order.
     pub shuffle: bool,
+    /// Whether states and responses are compared by content instead of byte for byte.
+    pub compares_content: bool,
     /// Receives every event.
     pub observer: Option<Observer>,
     /// The bug to inject into the simulator's own components, such as the state machine wrapper.
