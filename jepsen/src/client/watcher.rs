@@ -122,7 +122,7 @@ impl Mirror {
     ///
     /// # Errors
     /// Fails if a violation was recorded, or the change feed deviated from `order`.
-    pub(crate) fn judge(&self, order: &[u64]) -> Result<(u64, usize), String> {
+    pub(crate) fn check(&self, order: &[u64]) -> Result<(u64, usize), String> {
         let record = self.lock();
         if let Some(message) = &record.violation {
             return Err(message.clone());
@@ -155,7 +155,7 @@ mod tests {
         let check = |changes: &[(u64, u64)], violation: Option<&str>| {
             let (changes, violation) = (changes.to_vec(), violation.map(str::to_owned));
             let record = MirrorRecord { changes, states: 2, violation, ..MirrorRecord::default() };
-            Mirror(Arc::new(Mutex::new(record))).judge(&[7, 8, 9])
+            Mirror(Arc::new(Mutex::new(record))).check(&[7, 8, 9])
         };
         assert_eq!(check(&[(0, 7), (1, 8), (1, 8)], None), Ok((2, 3)));
         assert!(check(&[(0, 7), (1, 9)], None).is_err(), "8 is missing");

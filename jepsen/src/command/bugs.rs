@@ -104,7 +104,7 @@ fn search_for_bug(bug: &'static BugSpec, jobs: usize, args: &BugsArgs) -> BugSea
             seeds_tried = bug.budget;
             break;
         };
-        caught = outcome.violation.map(|violation| (violation, outcome.traces.simulated));
+        caught = outcome.violation.map(|violation| (violation, outcome.stats.simulated));
         catches += 1;
         seeds_tried = case.plan.seed + 1;
     }

@@ -134,7 +134,7 @@ impl AnyKind {
     }
 
     fn has_fired(self, outcome: &RunResult) -> bool {
-        outcome.traces.reached.contains_key(match self {
+        outcome.stats.reached.contains_key(match self {
             Self::Basic(kind) => kind.reached(),
             Self::Slow(kind) => kind.coverage_point(),
         })
@@ -282,11 +282,11 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
                 }
             }
         }
-        constraints.insist = true;
+        constraints.uses_all_faults = true;
     }
 
     let planted = lookup_bug(args.plant.as_deref())?;
-    Ok(Campaign { frame: constraints, workload: args.workload, planted })
+    Ok(Campaign { constraints, workload: args.workload, planted })
 }
 
 /// Runs one seed. A requested fault need not fire in it, so that any seed of a passing sweep can be
@@ -312,15 +312,15 @@ fn run_case(
 ) -> anyhow::Result<Exit> {
     let log = args.trace.as_deref().map(trace_writer).transpose()?;
     let outcome = case.run(log);
-    for (what, count) in &outcome.traces.reached {
+    for (what, count) in &outcome.stats.reached {
         outln!("{what:<42} {count:>9}");
     }
-    let traces = &outcome.traces;
+    let stats = &outcome.stats;
     outln!(
         "{:.1} simulated s, {} steps; trace hash {:016x}",
-        traces.simulated.as_secs_f64(),
-        traces.steps,
-        traces.hash
+        stats.simulated.as_secs_f64(),
+        stats.steps,
+        stats.hash
     );
     let seed = case.base.plan.seed;
     match &outcome.violation {
@@ -412,10 +412,10 @@ fn report_coverage(
         outln!("{} was not caught in {} seeds", planted.name, sweep.seeds);
         return Ok(Exit::Valid);
     }
-    let mut gaps = sweep.gaps(&campaign.frame.faults);
-    gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.frame));
-    if gaps.is_empty() && campaign.frame.insist {
-        gaps.extend(sweep.unfired(&campaign.frame.faults).map(|kind| {
+    let mut gaps = sweep.gaps(&campaign.constraints.faults);
+    gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.constraints));
+    if gaps.is_empty() && campaign.constraints.uses_all_faults {
+        gaps.extend(sweep.unfired(&campaign.constraints.faults).map(|kind| {
             format!("{kind} never fired: run more seeds, or check that there are enough nodes")
         }));
     }
@@ -502,7 +502,7 @@ fn report_failure(
             step.target
         );
     }
-    plan.calm.iter().for_each(|fault| outln!("  then: {fault:?}"));
+    plan.after_healing.iter().for_each(|fault| outln!("  then: {fault:?}"));
 
     outln!("replay: cargo jepsen sim --case {}", path.display());
     outln!("replay: {replay}");

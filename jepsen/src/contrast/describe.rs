@@ -19,7 +19,7 @@ use crate::{
 /// stale read.
 pub(super) fn example(side: &Side) -> String {
     let worst =
-        side.revoked.iter().filter(|r| r.told.is_done()).max_by_key(|r| overspent_amount(r));
+        side.revoked.iter().filter(|r| r.tentative.is_done()).max_by_key(|r| overspent_amount(r));
     if let Some(revocation) = worst.or(side.revoked.first()) {
         return describe_revocation(side, revocation);
     }
@@ -75,8 +75,8 @@ pub(super) fn describe_revocation(side: &Side, revocation: &Revocation<Workbench
     let (revoked_node, revoked_time) = node_and_time(number);
     let consequence = format!(
         "node {revoked_node}'s response was revoked, changing from {} to {}",
-        describe_response(&revocation.told),
-        describe_response(&revocation.settled)
+        describe_response(&revocation.tentative),
+        describe_response(&revocation.final_response)
     );
     match find_conflict(side, revocation) {
         Some((other, command)) => {

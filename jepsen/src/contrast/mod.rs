@@ -82,7 +82,7 @@ impl Setting {
             nodes: vec![self.nodes],
             faults: self.faults.clone(),
             active: self.active,
-            insist: true,
+            uses_all_faults: true,
             roaming: true,
             ..PlanConstraints::of(mode)
         };
@@ -104,7 +104,7 @@ impl Setting {
             let plan = self.plan(mode);
             let suite = self.workload.suite();
             let record = simulate(&plan, &suite, None, None);
-            Side::of_story(&suite, mode, &record)
+            Side::from_simulation(&suite, mode, &record)
         };
         let strong = side(Mode::Strong);
         let eventual = side(Mode::Eventual);

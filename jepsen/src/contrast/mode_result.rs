@@ -88,7 +88,11 @@ pub struct Side {
 
 impl Side {
     /// Checks a simulated run.
-    pub fn of_story(suite: &Suite<Workbench>, mode: Mode, record: &RunRecord<Workbench>) -> Self {
+    pub fn from_simulation(
+        suite: &Suite<Workbench>,
+        mode: Mode,
+        record: &RunRecord<Workbench>,
+    ) -> Self {
         let operations = typed(&record.entries);
         let promises = match &record.violation {
             Some(violation) => Err(violation.to_string()),
@@ -97,7 +101,7 @@ impl Side {
 
         let visibility = Visibility::new(&operations, &record.order);
         let check_sessions = |routing: RoutingPolicy| {
-            let entries = record.entries.iter().filter(|entry| entry.manner == routing);
+            let entries = record.entries.iter().filter(|entry| entry.routing == routing);
             let processes: BTreeSet<u64> = entries.map(|entry| entry.process).collect();
             guarantees(&visibility, |operation| processes.contains(&operation.process))
         };
@@ -110,10 +114,10 @@ impl Side {
         let accepted =
             record.applied.iter().filter_map(|(number, n)| Some((*number, first_to_apply(n)?)));
         Self {
-            bands: record.rest.episodes.iter().map(fault_interval).collect(),
-            healed: nanoseconds(record.rest.healed),
-            converged: (mode == Mode::Eventual).then_some(record.rest.converged),
-            applies: record.rest.applies,
+            bands: record.final_state.fired_faults.iter().map(fault_interval).collect(),
+            healed: nanoseconds(record.final_state.healed),
+            converged: (mode == Mode::Eventual).then_some(record.final_state.converged),
+            applies: record.final_state.applies,
             sessions,
             visible: replication_lags(&operations, &record.applied),
             accepted: accepted.collect(),
@@ -124,7 +128,7 @@ impl Side {
     }
 
     /// Checks a run on real processes that had `clients` clients.
-    pub fn of_trial(mode: Mode, clients: u64, outcome: trial::TrialResult) -> Self {
+    pub fn from_processes(mode: Mode, clients: u64, outcome: trial::TrialResult) -> Self {
         let bands = outcome.bands();
         let trial::TrialResult {
             report,
@@ -260,7 +264,7 @@ impl Attempt {
     pub fn is_from_session_client(&self, plan: &Plan) -> bool {
         // Simulated clients are identified by host. The first client host runs the set-up.
         let index = self.client.checked_sub(CLIENT_ID_BASE + 2);
-        index.is_some_and(|index| plan.manner(index) == RoutingPolicy::Session)
+        index.is_some_and(|index| plan.routing(index) == RoutingPolicy::Session)
     }
 }
 

@@ -58,7 +58,9 @@ pub(crate) async fn run(
         if let Some(failure) = outcome.report.failures.first() {
             anyhow::bail!("the run in {mode} mode did not finish: {failure}");
         }
-        sides.push(Side::of_trial(mode, CLIENTS, outcome).without_setup(&setting.workload.suite()));
+        sides.push(
+            Side::from_processes(mode, CLIENTS, outcome).without_setup(&setting.workload.suite()),
+        );
     }
 
     let both: Result<[Side; 2], _> = sides.try_into();

@@ -52,7 +52,7 @@ pub type Invariant<S> = Arc<dyn Fn(&S) -> Result<(), String> + Send + Sync>;
 /// Takes the operations, their final order, and the process IDs of the clients that used an
 /// [`EventualSession`](sixbells::EventualSession). Returns the number of reads checked and a
 /// description of the violation, if any.
-pub type JudgeSessions<S> =
+pub type SessionCheck<S> =
     Arc<dyn Fn(&[Typed<S>], &[u64], &BTreeSet<u64>) -> (u64, Option<String>) + Send + Sync>;
 
 /// The client operations and invariants of a test.
@@ -64,9 +64,9 @@ pub struct Suite<S: StateMachine> {
     /// Named conditions on the state that must hold after every command.
     pub invariants: Vec<(String, Invariant<S>)>,
     /// Final reads, which run after the faults have healed and the clients have stopped.
-    pub last: Vec<S::Query>,
+    pub final_reads: Vec<S::Query>,
     /// Checks the guarantees of [`EventualSession`](sixbells::EventualSession) in eventual mode.
-    pub guarantees: Option<JudgeSessions<S>>,
+    pub guarantees: Option<SessionCheck<S>>,
     /// Whether the state machine is an application's. It may then contain hash maps, so states are
     /// compared by content, and it is checked for the usual mistakes. Otherwise states are compared
     /// byte for byte, which also covers the library's part of a snapshot.
@@ -79,7 +79,7 @@ impl<S: StateMachine> Clone for Suite<S> {
             setup: self.setup.clone(),
             generator: self.generator.clone(),
             invariants: self.invariants.clone(),
-            last: self.last.clone(),
+            final_reads: self.final_reads.clone(),
             guarantees: self.guarantees.clone(),
             is_user_machine: self.is_user_machine,
         }

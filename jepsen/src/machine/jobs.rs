@@ -91,7 +91,7 @@ impl Jobs {
             setup: Vec::new(),
             generator: Arc::new(move || Box::new(next)),
             invariants: Vec::new(),
-            last: Query::all().collect(),
+            final_reads: Query::all().collect(),
             guarantees: None,
             is_user_machine: false,
         }

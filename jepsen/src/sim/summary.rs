@@ -76,7 +76,7 @@ impl Summary {
             }
         }
         for kind in Kind::ALL {
-            if let Some(count) = run.traces.reached.get(kind.reached()) {
+            if let Some(count) = run.stats.reached.get(kind.reached()) {
                 *self.faults.entry(kind.name()).or_default() += count;
             }
         }

@@ -175,7 +175,7 @@ impl<S: StateMachine> Test<S> {
             setup: Vec::new(),
             generator: Arc::new(move || Box::new(generator())),
             invariants: Vec::new(),
-            last: Vec::new(),
+            final_reads: Vec::new(),
             guarantees: None,
             is_user_machine: true,
         };
@@ -254,7 +254,7 @@ impl<S: StateMachine> Test<S> {
     /// fire in any seed.
     pub fn nemesis(mut self, faults: impl IntoIterator<Item = Kind>) -> Self {
         self.constraints.faults = faults.into_iter().collect();
-        self.constraints.insist = true;
+        self.constraints.uses_all_faults = true;
         self
     }
 
@@ -357,7 +357,7 @@ impl<S: StateMachine> Test<S> {
             panic!("{violation}\nwhile replaying seed {}", plan.seed);
         }
         self.check_upgrade(plan.seed);
-        eprintln!("seed {} passed; trace hash {:016x}", plan.seed, outcome.traces.hash);
+        eprintln!("seed {} passed; trace hash {:016x}", plan.seed, outcome.stats.hash);
     }
 
     fn check_upgrade(&self, seed: u64) {
@@ -377,7 +377,7 @@ impl<S: StateMachine> Test<S> {
         let failing_oracle = |plan: &Plan| {
             let outcome = self.run(plan, &summary, None);
             let mut fired = fired.lock().unwrap_or_else(PoisonError::into_inner);
-            fired.extend(outcome.traces.reached.into_keys());
+            fired.extend(outcome.stats.reached.into_keys());
             Some(outcome.violation?.oracle)
         };
         let results = seeds::each(
@@ -401,7 +401,7 @@ impl<S: StateMachine> Test<S> {
         let can_fire = |kind: &&Kind| {
             self.old_version.is_some() || **kind != Kind::Upgrade || faults.len() == 1
         };
-        let requested = faults.iter().filter(|_| self.constraints.insist).filter(can_fire);
+        let requested = faults.iter().filter(|_| self.constraints.uses_all_faults).filter(can_fire);
         let never_fired: Vec<_> =
             requested.filter(|kind| !fired.contains(kind.reached())).collect();
         assert!(
@@ -459,7 +459,7 @@ impl<S: StateMachine> Test<S> {
 /// three basic faults, which a few random plans could all lack.
 fn draw_plan(seed: u64, constraints: &PlanConstraints) -> Plan {
     let mut plan = Plan::draw(seed, constraints);
-    if constraints.insist {
+    if constraints.uses_all_faults {
         return plan;
     }
 

@@ -452,7 +452,7 @@ async fn check_watcher(mirror: &Mirror, order: &[u64]) -> Check {
         sleep(Duration::from_millis(20)).await;
     }
     let count = order.len();
-    let verdict = match mirror.judge(order) {
+    let verdict = match mirror.check(order) {
         _ if order.is_empty() => {
             Verdict::Unknown { why: "the order of the commands is not known".to_owned() }
         }

@@ -24,23 +24,28 @@ use crate::{
 /// Returns the suite of `workload`.
 pub(super) fn for_workload(workload: Workload) -> Suite<Workbench> {
     match workload {
-        Workload::Register => {
-            Suite { last: (0..KEYS).map(Query::Register).collect(), ..suite::<RegisterGenerator>() }
-        }
-        Workload::Set => Suite { last: vec![Query::Set], ..suite::<SetGenerator>() },
+        Workload::Register => Suite {
+            final_reads: (0..KEYS).map(Query::Register).collect(),
+            ..suite::<RegisterGenerator>()
+        },
+        Workload::Set => Suite { final_reads: vec![Query::Set], ..suite::<SetGenerator>() },
         Workload::Bank => bank(),
         Workload::Claim => suite::<ClaimGenerator>(),
-        Workload::Counter => {
-            Suite { last: (0..KEYS).map(Query::Count).collect(), ..suite::<CounterGenerator>() }
-        }
-        Workload::Append | Workload::Watch => {
-            Suite { last: (0..KEYS).map(Query::List).collect(), ..suite::<AppendGenerator>() }
-        }
+        Workload::Counter => Suite {
+            final_reads: (0..KEYS).map(Query::Count).collect(),
+            ..suite::<CounterGenerator>()
+        },
+        Workload::Append | Workload::Watch => Suite {
+            final_reads: (0..KEYS).map(Query::List).collect(),
+            ..suite::<AppendGenerator>()
+        },
         Workload::Lock => suite::<LockGenerator>(),
         Workload::Txn => suite::<TransactionGenerator<true>>(),
         Workload::Wr => suite::<TransactionGenerator<false>>(),
         Workload::Lease => suite::<LeaseGenerator>(),
-        Workload::Table => Suite { last: vec![Query::Rows(i64::MIN)], ..suite::<TableGenerator>() },
+        Workload::Table => {
+            Suite { final_reads: vec![Query::Rows(i64::MIN)], ..suite::<TableGenerator>() }
+        }
     }
 }
 
@@ -49,7 +54,7 @@ fn suite<G: Generator<Workbench> + Default + 'static>() -> Suite<Workbench> {
         setup: Vec::new(),
         generator: Arc::new(|| Box::new(G::default())),
         invariants: Vec::new(),
-        last: Vec::new(),
+        final_reads: Vec::new(),
         guarantees: Some(Arc::new(check_session_guarantees)),
         is_user_machine: false,
     }
@@ -283,7 +288,7 @@ fn bank() -> Suite<Workbench> {
             .map(|account| Command::Bank(bank::Command::Open { account, deposit: DEPOSIT }))
             .collect(),
         invariants: vec![("the total balance is conserved".to_owned(), Arc::new(total))],
-        last: (0..ACCOUNTS).map(|at| Query::Bank(bank::Query::Balance(at))).collect(),
+        final_reads: (0..ACCOUNTS).map(|at| Query::Bank(bank::Query::Balance(at))).collect(),
         ..suite::<BankGenerator>()
     }
 }

@@ -58,7 +58,7 @@ impl Script for SuiteScript {
     }
 
     fn final_reads(&self, nodes: &[u64], _events: &[Event]) -> Vec<(u64, Action)> {
-        let queries = self.workload.suite().last;
+        let queries = self.workload.suite().final_reads;
         let mut reads = Vec::new();
         for &node in nodes {
             for query in &queries {

@@ -214,16 +214,16 @@ fn set_up_is_excluded_and_session_clients_are_recognized() {
     let suite = setting.workload.suite();
 
     let record = simulate(&plan, &suite, None, None);
-    let side = Side::of_story(&suite, plan.mode, &record);
+    let side = Side::from_simulation(&suite, plan.mode, &record);
 
-    assert!(record.entries.iter().any(|entry| entry.manner == RoutingPolicy::Session));
+    assert!(record.entries.iter().any(|entry| entry.routing == RoutingPolicy::Session));
     for entry in &record.entries {
         let attempt = side.attempts.iter().find(|attempt| attempt.number == entry.number);
         assert_eq!(attempt.is_some(), entry.client != record.entries[0].client);
         if let Some(attempt) = attempt
             && entry.invoked < side.healed
         {
-            let has_token = entry.manner == RoutingPolicy::Session;
+            let has_token = entry.routing == RoutingPolicy::Session;
             assert_eq!(attempt.is_from_session_client(&plan), has_token);
         }
     }

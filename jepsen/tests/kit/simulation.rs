@@ -21,8 +21,9 @@ use sixbells_jepsen::sim::{Kind, Op, Test};
 /// A campaign of short runs. In debug builds, openraft validates its state at every step, so even
 /// these take about half a second each.
 fn campaign() -> Campaign {
-    let frame = PlanConstraints { active: Duration::from_secs(2), ..PlanConstraints::default() };
-    Campaign { frame, ..Campaign::default() }
+    let constraints =
+        PlanConstraints { active: Duration::from_secs(2), ..PlanConstraints::default() };
+    Campaign { constraints, ..Campaign::default() }
 }
 
 fn trace_hash(seed: u64) -> u64 {
@@ -30,8 +31,8 @@ fn trace_hash(seed: u64) -> u64 {
     let violation = outcome.violation.map(|violation| violation.to_string());
     assert_eq!(violation, None, "seed {seed}");
     let exemption = "exempt: snapshot bytes were not compared";
-    assert!(!outcome.traces.reached.contains_key(exemption), "only a user's state may vary");
-    outcome.traces.hash
+    assert!(!outcome.stats.reached.contains_key(exemption), "only a user's state may vary");
+    outcome.stats.hash
 }
 
 /// Replaying and shrinking depend on determinism. This catches random map iteration order, use of
@@ -176,18 +177,18 @@ fn simulator_calls_every_public_request_method() {
     uncalled.retain(|method| !coverage.split_whitespace().any(|point| point == method));
 
     for (seed, mode) in (0..100).zip([Mode::Strong, Mode::Eventual].into_iter().cycle()) {
-        let frame = PlanConstraints {
+        let constraints = PlanConstraints {
             nodes: vec![3],
             clients: 1,
             active: Duration::from_secs(5),
             faults: Vec::new(),
             ..PlanConstraints::of(mode)
         };
-        let campaign = Campaign { frame, ..Campaign::default() };
+        let campaign = Campaign { constraints, ..Campaign::default() };
         let outcome = campaign.extended_case(seed, &[SlowKind::Bandwidth]).run(None);
         assert_eq!(outcome.violation, None, "seed {seed}");
 
-        uncalled.retain(|method| !outcome.traces.reached.contains_key(method.as_str()));
+        uncalled.retain(|method| !outcome.stats.reached.contains_key(method.as_str()));
         if uncalled.is_empty() {
             return;
         }
@@ -198,18 +199,18 @@ fn simulator_calls_every_public_request_method() {
 /// A sweep must report a requested fault that never fired. Here, the only node cannot be removed.
 #[test]
 fn fault_that_never_fires_is_a_coverage_gap() {
-    let frame = PlanConstraints {
+    let constraints = PlanConstraints {
         nodes: vec![1],
         faults: vec![Kind::Remove],
-        insist: true,
+        uses_all_faults: true,
         active: Duration::from_secs(4),
         ..PlanConstraints::default()
     };
-    let campaign = Campaign { frame, ..Campaign::default() };
+    let campaign = Campaign { constraints, ..Campaign::default() };
     let sweep = campaign.sweep(0..3, 1, |_| {});
     assert!(sweep.failed.is_none());
     assert_eq!(
-        sweep.gaps(&campaign.frame.faults),
+        sweep.gaps(&campaign.constraints.faults),
         ["remove never fired, although 3 plans included it"]
     );
     assert!(sweep.table().contains("fault: remove"));

@@ -115,18 +115,18 @@ fn describe_revocation(
     clock: Clock,
 ) -> String {
     let Typed { process, node, returned, .. } = operation;
-    let Revocation { command, told, settled, .. } = revoked;
+    let Revocation { command, tentative, final_response, .. } = revoked;
     let command = match command {
         Command::Bank(command) => debug_truncated(command),
         command => debug_truncated(command),
     };
     let node = node.as_deref().map_or(String::new(), |node| format!(" (a client of node {node})"));
     let at = returned.map_or(String::new(), |at| format!(" at {}", format_time(clock, at)));
-    let told = format_response(told);
-    let settled = format_response(settled);
+    let tentative = format_response(tentative);
+    let final_response = format_response(final_response);
     format!(
-        "process {process}{node} received {told} for {command}{at}, but the final response was \
-         {settled}"
+        "process {process}{node} received {tentative} for {command}{at}, but the final response was \
+         {final_response}"
     )
 }
 
@@ -142,7 +142,7 @@ fn format_response(response: &Response) -> String {
 pub(crate) fn overspent(revoked: &Revocation<Workbench>) -> Option<u64> {
     match &revoked.command {
         Command::Bank(bank::Command::Pay { from, to, amount })
-            if from != to && revoked.told.is_done() && !revoked.settled.is_done() =>
+            if from != to && revoked.tentative.is_done() && !revoked.final_response.is_done() =>
         {
             Some(*amount)
         }
@@ -152,7 +152,7 @@ pub(crate) fn overspent(revoked: &Revocation<Workbench>) -> Option<u64> {
 
 /// Ranks a revocation by the amount overspent, then by whether it revokes a success.
 fn severity(revoked: &Revocation<Workbench>) -> (u64, bool) {
-    (overspent(revoked).unwrap_or(0), revoked.told.is_done())
+    (overspent(revoked).unwrap_or(0), revoked.tentative.is_done())
 }
 
 /// Returns report lines on staleness, session guarantees and reordering.

@@ -20,17 +20,17 @@ pub struct Revocation<S: StateMachine> {
     /// The command that the client submitted.
     pub command: S::Command,
     /// The tentative response that the client received.
-    pub told: S::Response,
+    pub tentative: S::Response,
     /// The final response.
-    pub settled: S::Response,
+    pub final_response: S::Response,
 }
 
 impl<S: StateMachine> fmt::Debug for Revocation<S> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { number, command, told, settled } = self;
+        let Self { number, command, tentative, final_response } = self;
         write!(
             out,
-            "#{number} {command:?} returned {told:?}, but its final response was {settled:?}"
+            "#{number} {command:?} returned {tentative:?}, but its final response was {final_response:?}"
         )
     }
 }
@@ -59,7 +59,7 @@ pub(crate) fn revocations<S: StateMachine>(
             let number = *number;
             let command = command.clone();
             let tentative = tentative.clone();
-            revoked.push(Revocation { number, command, told: tentative, settled: final_response });
+            revoked.push(Revocation { number, command, tentative, final_response });
         }
     }
     (machine, revoked)

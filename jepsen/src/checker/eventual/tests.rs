@@ -74,7 +74,7 @@ fn double_spend_is_a_revocation() {
     assert_eq!(machine.bank().total(), 20);
     assert_eq!(revoked.len(), 1);
     assert_eq!(revoked[0].number, 3);
-    assert_eq!(revoked[0].settled, Response::Bank(bank::Response::Insufficient(3)));
+    assert_eq!(revoked[0].final_response, Response::Bank(bank::Response::Insufficient(3)));
     let (_, none) = revocations(&operations[..3], &[1, 2, 3]);
     assert!(none.is_empty());
 }

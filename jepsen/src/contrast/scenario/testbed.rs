@@ -114,7 +114,7 @@ pub(super) fn run_simulated<V, F: Future<Output = anyhow::Result<V>>>(
     script: impl FnOnce(Arc<sim::cluster::Cluster<Workbench>>) -> F,
 ) -> anyhow::Result<(V, Option<String>)> {
     let settings = Settings { seed: SEED, mode, ..Settings::default() };
-    let (result, traces) = World::run(settings, async {
+    let (result, stats) = World::run(settings, async {
         let cluster = sim::cluster::Cluster::<Workbench>::new(&plan(mode), None);
         cluster.configure(|current| *current = config);
         join_all(NODES.map(|node| cluster.start(node))).await;
@@ -126,7 +126,7 @@ pub(super) fn run_simulated<V, F: Future<Output = anyhow::Result<V>>>(
         (output, stopped.map(|node| format!("node {node} stopped unexpectedly")))
     });
     let (output, stopped) = result.map_err(|stop| anyhow!("the simulation failed: {stop}"))?;
-    let panic = traces.panics.first().map(|(host, text)| format!("host {host} panicked: {text}"));
+    let panic = stats.panics.first().map(|(host, text)| format!("host {host} panicked: {text}"));
     Ok((output?, panic.or(stopped)))
 }
 

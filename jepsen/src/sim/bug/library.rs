@@ -34,7 +34,7 @@ fn short_safety_phase(plan: &mut Plan) {
 /// fifty would generate.
 fn set_operator_actions(plan: &mut Plan, actions: &[OperatorAction]) {
     short_safety_phase(plan);
-    plan.calm =
+    plan.after_healing =
         actions.iter().map(|action| Fault::Order { order: *action, hurry: false }).collect();
 }
 
@@ -88,7 +88,7 @@ fn concurrent_removals(plan: &mut Plan) {
 fn lagging_follower_stays(plan: &mut Plan) {
     short_safety_phase(plan);
     plan.links.loss = 0.05;
-    plan.calm = vec![Fault::MoveMost(FaultTarget::Follower(0))];
+    plan.after_healing = vec![Fault::MoveMost(FaultTarget::Follower(0))];
 }
 
 /// Repeatedly cuts the power of all hosts while slow fsyncs are in flight.
@@ -349,13 +349,13 @@ bugs! { STRONG Strong:
         "a member uses its own wall clock as an entry's timestamp";
     "recovery-drops-log" Bug::Library(Lib::SurvivorForgets), 20, &[3], &[Kind::Recover], unchanged,
         "forced recovery discards the log entries after the last snapshot";
-    "split-brain-undetected" Bug::Library(Lib::SchismUnnoticed), 10, &[3, 5], &[Kind::Schism], unchanged,
+    "split-brain-undetected" Bug::Library(Lib::SchismUnnoticed), 10, &[3, 5], &[Kind::SplitBrain], unchanged,
         "both sides of a split brain keep acknowledging writes";
-    "refused-peer-counted-lost" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::Schism], unchanged,
+    "refused-peer-counted-lost" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::SplitBrain], unchanged,
         "forced recovery treats peers that reject connections as lost";
     "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[Kind::Order], restore_beside_added_member,
         "a forced recovery is offered and accepted beside a restored cluster";
-    "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::Schism], unchanged,
+    "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::SplitBrain], unchanged,
         "a member obeys a removal notice from a different cluster";
     "wiped-node-serves-alone" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
         "a node that lost its disk serves as a new single-node cluster";

@@ -54,7 +54,7 @@ impl BugSpec {
         let constraints = PlanConstraints {
             nodes: self.nodes.to_vec(),
             faults: self.faults.to_vec(),
-            insist: true,
+            uses_all_faults: true,
             ..PlanConstraints::of(self.mode)
         };
         // A cancelled call has no result that could reveal the bug.

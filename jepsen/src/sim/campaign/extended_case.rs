@@ -114,7 +114,7 @@ impl Campaign {
         let mut base = self.case(seed);
         let slow = match self.planted {
             Some(bug) => SlowPlan { slow_member: bug.slow_member(), ..SlowPlan::default() },
-            None => SlowPlan::draw(&base.plan, kinds, self.frame.insist),
+            None => SlowPlan::draw(&base.plan, kinds, self.constraints.uses_all_faults),
         };
         if slow.slow_member.is_some() || slow.overload {
             SlowMember::tune(&mut base.plan);
@@ -122,10 +122,11 @@ impl Campaign {
         let partial_network = match self.planted {
             Some(bug) if !bug.needs_partial_network() => None,
             // An empty list of kinds, or a selection of faults, asks for nothing else.
-            None if kinds.is_empty() || self.frame.insist => None,
+            None if kinds.is_empty() || self.constraints.uses_all_faults => None,
             planted => PartialNetwork::draw(&base.plan, planted.is_some()),
         };
-        let is_default_mix = self.planted.is_none() && !kinds.is_empty() && !self.frame.insist;
+        let is_default_mix =
+            self.planted.is_none() && !kinds.is_empty() && !self.constraints.uses_all_faults;
         let large_values = if is_default_mix { LargeValues::draw(&base.plan) } else { None };
         let join = if is_default_mix { JoinPlan::draw(&base.plan) } else { None };
         let key_replays = if is_default_mix { KeyReplays::draw(&base.plan) } else { None };

@@ -105,10 +105,10 @@ const REQUIRED_REPLICA_COVERAGE: &[&str] = &[
 #[derive(Clone, Debug, Default)]
 pub struct Campaign {
     /// Constraints on the generated plans, such as fault kinds and cluster sizes.
-    pub frame: PlanConstraints,
+    pub constraints: PlanConstraints,
     /// The client workload. If `None`, the injected bug or the seed selects one.
     pub workload: Option<Workload>,
-    /// The bug to inject. If set, its plans replace those generated from `frame`.
+    /// The bug to inject. If set, its plans replace those generated from `constraints`.
     pub planted: Option<&'static BugSpec>,
 }
 
@@ -137,7 +137,7 @@ pub struct Sweep {
     /// The hit count of each coverage point.
     pub reached: BTreeMap<&'static str, u64>,
     /// The number of checks that each oracle performed.
-    pub looked: BTreeMap<&'static str, u64>,
+    pub check_counts: BTreeMap<&'static str, u64>,
     /// The first failing case and its result.
     pub failed: Option<(Case, RunResult)>,
     /// The event pairs covered so far, and the seeds that covered them first.
@@ -149,7 +149,7 @@ impl Campaign {
     pub fn case(&self, seed: u64) -> Case {
         let mut plan = match self.planted {
             Some(bug) => bug.plan(seed),
-            None => Plan::draw(seed, &self.frame),
+            None => Plan::draw(seed, &self.constraints),
         };
         let workload = self.workload.or(self.planted.map(BugSpec::workload));
         let workload =
@@ -176,7 +176,7 @@ impl Campaign {
         jobs: usize,
         progress: &(impl Fn(u64) + Sync),
     ) -> Sweep {
-        let mut sweep = Sweep { mode: self.frame.mode, ..Sweep::default() };
+        let mut sweep = Sweep { mode: self.constraints.mode, ..Sweep::default() };
         let count = fresh_seeds.end.saturating_sub(fresh_seeds.start);
         while sweep.seeds < count && sweep.failed.is_none() {
             let done = sweep.seeds;
@@ -246,18 +246,18 @@ impl Case {
 impl Sweep {
     fn record_run(&mut self, case: Case, outcome: RunResult) {
         self.seeds += 1;
-        self.simulated += outcome.traces.simulated;
+        self.simulated += outcome.stats.simulated;
         let mut kinds: Vec<Kind> = case.plan.kinds().collect();
         kinds.sort_unstable();
         kinds.dedup();
         for kind in kinds {
             *self.planned.entry(kind).or_default() += 1;
         }
-        for (point, count) in &outcome.traces.reached {
+        for (point, count) in &outcome.stats.reached {
             *self.reached.entry(point).or_default() += count;
         }
-        for (oracle, count) in &outcome.looked {
-            *self.looked.entry(oracle).or_default() += count;
+        for (oracle, count) in &outcome.check_counts {
+            *self.check_counts.entry(oracle).or_default() += count;
         }
         if outcome.violation.is_some() && self.failed.is_none() {
             self.failed = Some((case, outcome));
@@ -303,7 +303,7 @@ impl Sweep {
         let is_required =
             |oracle: &str| expects_full_coverage || thorough && oracle != "leader completeness";
         let unexercised =
-            self.looked.iter().filter(|(oracle, count)| is_required(oracle) && **count == 0);
+            self.check_counts.iter().filter(|(oracle, count)| is_required(oracle) && **count == 0);
         gaps.extend(
             unexercised.map(|(oracle, _)| format!("the {oracle} check was never exercised")),
         );
@@ -322,7 +322,7 @@ impl Sweep {
         kinds: &[SlowKind],
         constraints: &PlanConstraints,
     ) -> Vec<String> {
-        let is_expected = constraints.insist
+        let is_expected = constraints.uses_all_faults
             || (self.seeds >= THOROUGH_SEEDS_MIN
                 && constraints.nodes.iter().any(|nodes| *nodes >= 3));
         let missing =
@@ -357,7 +357,7 @@ impl Sweep {
             .required_coverage(self.reached.keys().any(|point| point.starts_with("replicas:")))
             .filter(|state| self.hit_count(state) == 0);
         rows.extend(missing.map(|state| (state.to_owned(), 0, 0)));
-        let oracle_counts = self.looked.iter();
+        let oracle_counts = self.check_counts.iter();
         rows.extend(oracle_counts.map(|(oracle, count)| (format!("oracle: {oracle}"), *count, 0)));
         rows.push((
             "distinct event pairs within one second".to_owned(),

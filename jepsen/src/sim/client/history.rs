@@ -43,7 +43,7 @@ pub struct Entry<S: StateMachine> {
     /// The node that the client tried first.
     pub node: Host,
     /// The client's routing policy.
-    pub manner: RoutingPolicy,
+    pub routing: RoutingPolicy,
     /// The command or query.
     pub op: Op<S>,
     /// The invocation time, in nanoseconds.
@@ -111,7 +111,7 @@ impl<S: StateMachine> Record<S> {
                 process,
                 client,
                 node,
-                manner: routing,
+                routing,
                 op,
                 invoked: now_ns(),
                 ended: None,

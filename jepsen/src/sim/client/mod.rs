@@ -258,7 +258,7 @@ impl<S: StateMachine> Clients<S> {
         if plan.roaming {
             nodes.rotate_left(usize::try_from(client_index % plan.nodes).unwrap_or(0));
         }
-        let client = self.new_client(&nodes, plan.manner(client_index));
+        let client = self.new_client(&nodes, plan.routing(client_index));
         let host = client.host;
         let clients = self.clone();
         let plan = plan.clone();

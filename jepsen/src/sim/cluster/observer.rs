@@ -89,7 +89,7 @@ impl Witness for SimObserver {
         world::panics::strikes_tick(at.time())
     }
 
-    fn boasts() -> bool {
+    fn claims_commutativity() -> bool {
         world::injected_bug() == Some(Bug::FalseCommuting)
     }
 

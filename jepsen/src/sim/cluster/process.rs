@@ -117,7 +117,7 @@ pub(crate) fn environment(
     network: SimNetwork,
     bug: Option<Bug>,
 ) -> Result<Environment, StartError> {
-    let log = Arc::new(SimLog::open(node, &disk, bug.and_then(Bug::of_log))?);
+    let log = Arc::new(SimLog::open(node, &disk, bug.and_then(Bug::as_log_bug))?);
     let transport = Box::new(move |identity: &Identity| -> Arc<dyn Transport> {
         network.node(node, address, identity)
     });

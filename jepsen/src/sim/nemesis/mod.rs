@@ -68,12 +68,12 @@ pub(crate) async fn run<S: StateMachine>(
         }));
     }
 
-    let mut episodes = Vec::new();
+    let mut fired_faults = Vec::new();
     for step in tasks {
         // Join errors can be ignored, because the world records panics.
-        episodes.extend(step.await.ok().flatten());
+        fired_faults.extend(step.await.ok().flatten());
     }
-    episodes
+    fired_faults
 }
 
 /// Clears all network, process, clock and disk faults, and resets the network to `links`.
@@ -210,7 +210,7 @@ async fn inject<S: StateMachine>(
         | Fault::Recover
         | Fault::MoveAll
         | Fault::MoveMost(_)
-        | Fault::Schism(..)
+        | Fault::SplitBrain(..)
         | Fault::FreshStart(_)
         | Fault::Order { .. }
         | Fault::OlderDisk(_)

@@ -135,7 +135,7 @@ pub enum Fault {
     /// address. Ends the run.
     MoveMost(FaultTarget),
     /// Provokes a split brain by forcing a recovery on a node whose peers are alive. Ends the run.
-    Schism(FaultTarget, Split),
+    SplitBrain(FaultTarget, Split),
     /// Restarts a node with an empty disk and itself as its only peer. Ends the run.
     FreshStart(FaultTarget),
     /// One step of the random sequence of admin operations that ends a run.
@@ -187,7 +187,7 @@ kinds! {
     LostDisk "lost-disk", Move "move", Add "add", Remove "remove", Transfer "transfer", Snapshots "snapshots",
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
-    RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
+    RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", SplitBrain "split-brain", FreshStart "fresh-start",
     Order "orders", RareBranches "rare-branches", Close "close", WrongStart "wrong-start",
 }
 
@@ -209,7 +209,8 @@ impl Kind {
 
     /// Scenarios that end a run, in addition to [`Kind::Recover`]. A plan has at most one, and only
     /// if it has three or more nodes.
-    pub const ENDINGS: &[Kind] = &[Kind::MoveAll, Kind::MoveMost, Kind::Schism, Kind::FreshStart];
+    pub const ENDINGS: &[Kind] =
+        &[Kind::MoveAll, Kind::MoveMost, Kind::SplitBrain, Kind::FreshStart];
 
     /// Kinds that apply only to eventual mode.
     pub const EVENTUAL: &[Kind] = &[
@@ -240,7 +241,7 @@ impl Kind {
         Kind::Recover,
         Kind::MoveAll,
         Kind::MoveMost,
-        Kind::Schism,
+        Kind::SplitBrain,
         Kind::FreshStart,
         Kind::Order,
     ];
@@ -305,9 +306,9 @@ impl Kind {
             Kind::Refusal => Fault::Refusal(random_partition(rng, target, number)),
             Kind::MoveAll => Fault::MoveAll,
             Kind::MoveMost => Fault::MoveMost(target),
-            Kind::Schism => {
+            Kind::SplitBrain => {
                 let splits = [Split::Refused, Split::CutOff, Split::Grown];
-                Fault::Schism(target, *splits.choose(rng).unwrap_or(&Split::CutOff))
+                Fault::SplitBrain(target, *splits.choose(rng).unwrap_or(&Split::CutOff))
             }
             Kind::FreshStart => Fault::FreshStart(target),
             Kind::Order => Fault::Order { order: OperatorAction::random(rng), hurry: false },
@@ -373,7 +374,7 @@ impl Fault {
             Fault::Refusal(_) => Kind::Refusal,
             Fault::MoveAll => Kind::MoveAll,
             Fault::MoveMost(_) => Kind::MoveMost,
-            Fault::Schism(..) => Kind::Schism,
+            Fault::SplitBrain(..) => Kind::SplitBrain,
             Fault::FreshStart(_) => Kind::FreshStart,
             Fault::Order { .. } => Kind::Order,
             Fault::RareBranches(_) => Kind::RareBranches,

@@ -80,7 +80,7 @@ pub struct Plan {
     /// The faults of the safety phase, sorted by start time.
     pub steps: Vec<Step>,
     /// The admin operations and scenarios to run on the healed cluster, in order.
-    pub calm: Vec<Fault>,
+    pub after_healing: Vec<Fault>,
     /// Whether the run also tests watches and change feeds (with a
     /// `Mirror`), leader tasks, and embedded reads that are
     /// linearizable or have a staleness bound. Strong mode only.
@@ -149,7 +149,7 @@ pub struct PlanConstraints {
     pub faults: Vec<Kind>,
     /// Whether every plan draws from all of `faults`, and at a higher rate, instead of from a
     /// random subset. This helps to reach rare states.
-    pub insist: bool,
+    pub uses_all_faults: bool,
 }
 
 impl Default for PlanConstraints {
@@ -166,7 +166,7 @@ impl Default for PlanConstraints {
                 .filter(|kind| cfg!(feature = "plant") || **kind != Kind::RareBranches)
                 .copied()
                 .collect(),
-            insist: false,
+            uses_all_faults: false,
         }
     }
 }
@@ -261,7 +261,7 @@ impl Plan {
             sync: Duration::from_micros(50)..*fsync_latencies.choose(rng).unwrap_or(&millis(1)),
             shuffle: rng.random_bool(0.5),
             steps: Vec::new(),
-            calm: Vec::new(),
+            after_healing: Vec::new(),
             watched: false,
             prefers: [].into(),
             cancels: false,
@@ -289,14 +289,19 @@ impl Plan {
                 || [Kind::Refusal, Kind::Order, Kind::RareBranches].contains(kind)
                 || is_later(kind)
         };
-        selected.retain(|kind| !drawn_later(kind) && (constraints.insist || rng.random_bool(0.3)));
+        selected.retain(|kind| {
+            !drawn_later(kind) && (constraints.uses_all_faults || rng.random_bool(0.3))
+        });
         self.schedule_faults(&selected, rng, constraints);
 
         let runs_after_heal = |kind: &&Kind| constraints.faults.contains(kind) && !is_later(kind);
         for kind in Kind::CALM.iter().filter(runs_after_heal) {
-            if rng.random_bool(if constraints.insist && *kind == Kind::Recover { 1.0 } else { 0.3 })
-            {
-                self.calm.push(kind.draw(rng, self.nodes));
+            if rng.random_bool(if constraints.uses_all_faults && *kind == Kind::Recover {
+                1.0
+            } else {
+                0.3
+            }) {
+                self.after_healing.push(kind.draw(rng, self.nodes));
             }
         }
 
@@ -305,27 +310,29 @@ impl Plan {
         let mut final_scenarios = constraints.faults.clone();
         final_scenarios.retain(|kind| Kind::ENDINGS.contains(kind));
         if self.nodes >= 3
-            && !self.calm.contains(&Fault::Recover)
-            && (constraints.insist || rng.random_bool(0.5))
+            && !self.after_healing.contains(&Fault::Recover)
+            && (constraints.uses_all_faults || rng.random_bool(0.5))
             && let Some(kind) = final_scenarios.choose(rng)
         {
-            self.calm.push(kind.draw(rng, self.nodes));
+            self.after_healing.push(kind.draw(rng, self.nodes));
         }
 
         if constraints.faults.contains(&Kind::Refusal)
-            && (constraints.insist || rng.random_bool(0.3))
+            && (constraints.uses_all_faults || rng.random_bool(0.3))
         {
             self.schedule_faults(&[Kind::Refusal], rng, constraints);
             self.steps.sort_by_key(|step| step.at);
         }
 
         for kind in Kind::EVENTUAL_LATER.iter().filter(|kind| is_later(kind)) {
-            if !constraints.faults.contains(kind) || !(constraints.insist || rng.random_bool(0.3)) {
+            if !constraints.faults.contains(kind)
+                || !(constraints.uses_all_faults || rng.random_bool(0.3))
+            {
                 continue;
             }
             match kind {
                 Kind::Upgrade => self.schedule_faults(&[Kind::Upgrade], rng, constraints),
-                kind => self.calm.push(kind.draw(rng, self.nodes)),
+                kind => self.after_healing.push(kind.draw(rng, self.nodes)),
             }
         }
         self.steps.sort_by_key(|step| step.at);
@@ -333,7 +340,7 @@ impl Plan {
         // Drop scenarios that cannot run under this plan. They would be reported as coverage gaps.
         let nodes = self.nodes;
         let has_steady_clocks = self.has_steady_clocks();
-        self.calm.retain(|fault| match fault.kind() {
+        self.after_healing.retain(|fault| match fault.kind() {
             Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
             Kind::RemoveBoth | Kind::Close => nodes >= 3,
             Kind::WrongStart => nodes >= 3 && has_steady_clocks,
@@ -341,17 +348,17 @@ impl Plan {
         });
 
         if self.allows_operator_scenario(constraints) {
-            self.calm.extend(generate_operator_actions(rng));
+            self.after_healing.extend(generate_operator_actions(rng));
         }
 
         if constraints.faults.contains(&Kind::RareBranches)
-            && (constraints.insist || rng.random_bool(0.3))
+            && (constraints.uses_all_faults || rng.random_bool(0.3))
         {
             self.schedule_faults(&[Kind::RareBranches], rng, constraints);
             self.steps.sort_by_key(|step| step.at);
         }
 
-        if constraints.faults.contains(&Kind::Order) && !constraints.insist {
+        if constraints.faults.contains(&Kind::Order) && !constraints.uses_all_faults {
             self.generate_leader_preferences_and_actions(rng);
         }
     }
@@ -366,13 +373,14 @@ impl Plan {
             2 => self.prefers.extend((1..=nodes).map(|node| (node, node % nodes + 1))),
             _ => {}
         }
-        let Some(first) = self.calm.iter().position(|fault| fault.kind() == Kind::Order) else {
+        let Some(first) = self.after_healing.iter().position(|fault| fault.kind() == Kind::Order)
+        else {
             return;
         };
         for action in [OperatorAction::AddReader, OperatorAction::RemoveTwo(chosen_node)] {
             if rng.random_bool(0.35) {
-                self.calm.insert(
-                    rng.random_range(first..self.calm.len()),
+                self.after_healing.insert(
+                    rng.random_range(first..self.after_healing.len()),
                     Fault::Order { order: action, hurry: false },
                 );
             }
@@ -381,7 +389,8 @@ impl Plan {
 
     /// Returns whether the run may end with a random sequence of admin operations.
     pub(crate) fn allows_operator_scenario(&self, constraints: &PlanConstraints) -> bool {
-        let has_final_scenario = self.calm.iter().any(|fault| is_final_scenario(fault.kind()));
+        let has_final_scenario =
+            self.after_healing.iter().any(|fault| is_final_scenario(fault.kind()));
         constraints.faults.contains(&Kind::Order) && self.nodes >= 3 && !has_final_scenario
     }
 
@@ -389,7 +398,7 @@ impl Plan {
     pub(crate) fn needs_old_version(&self) -> bool {
         let is_rollback =
             |fault: &Fault| matches!(fault, Fault::Order { order: OperatorAction::GoBack(_), .. });
-        self.kinds().any(|kind| kind == Kind::Upgrade) || self.calm.iter().any(is_rollback)
+        self.kinds().any(|kind| kind == Kind::Upgrade) || self.after_healing.iter().any(is_rollback)
     }
 
     /// Schedules random faults of the `selected` kinds throughout the safety phase.
@@ -400,7 +409,7 @@ impl Plan {
         constraints: &PlanConstraints,
     ) {
         let mut at = millis(rng.random_range(200..1_500));
-        let interval_ms = if constraints.insist { 400..1_600 } else { 500..4_000 };
+        let interval_ms = if constraints.uses_all_faults { 400..1_600 } else { 500..4_000 };
         while at + millis(500) < self.active
             && let Some(kind) = selected.choose(rng)
         {
@@ -422,7 +431,7 @@ impl Plan {
             Fault::ClockRate(_, rate) => (0.01..=100.0).contains(&rate),
             _ => true,
         };
-        let faults = || self.steps.iter().map(|step| &step.fault).chain(&self.calm);
+        let faults = || self.steps.iter().map(|step| &step.fault).chain(&self.after_healing);
 
         let rules = [
             ((1..=NODES_MAX).contains(&self.nodes), "`nodes` must be between 1 and 9"),
@@ -452,7 +461,7 @@ impl Plan {
     }
 
     /// Returns the routing policy of the client with the given index.
-    pub fn manner(&self, client: u64) -> RoutingPolicy {
+    pub fn routing(&self, client: u64) -> RoutingPolicy {
         match client % 3 {
             1 if self.roaming => RoutingPolicy::Roaming,
             2 if self.roaming => RoutingPolicy::Session,
@@ -462,7 +471,7 @@ impl Plan {
 
     /// Returns the kind of every fault in the plan, including duplicates.
     pub fn kinds(&self) -> impl Iterator<Item = Kind> {
-        self.steps.iter().map(|step| &step.fault).chain(&self.calm).map(Fault::kind)
+        self.steps.iter().map(|step| &step.fault).chain(&self.after_healing).map(Fault::kind)
     }
 
     /// Returns whether no monotonic clock drifts or jumps. Wall clocks may still be wrong.
@@ -540,9 +549,9 @@ mod tests {
         let mut endings = 0;
         for seed in 0..200 {
             let mut plan = Plan::draw(seed, &PlanConstraints::default());
-            endings += plan.calm.iter().filter(|fault| newer(fault.kind())).count();
+            endings += plan.after_healing.iter().filter(|fault| newer(fault.kind())).count();
             plan.steps.retain(|step| !newer(step.fault.kind()));
-            plan.calm.retain(|fault| !newer(fault.kind()));
+            plan.after_healing.retain(|fault| !newer(fault.kind()));
             plan.prefers.clear();
             assert_eq!(plan, Plan::draw(seed, &old_constraints), "{seed}");
         }

@@ -53,9 +53,9 @@ impl<F: Fn(&Plan) -> bool> Shrinker<F> {
     }
 
     fn drop_steps(&mut self) {
-        self.try_change(|plan| plan.calm.clear());
-        for index in (0..self.best.calm.len()).rev() {
-            self.try_change(|plan| drop(plan.calm.drain(index..=index)));
+        self.try_change(|plan| plan.after_healing.clear());
+        for index in (0..self.best.after_healing.len()).rev() {
+            self.try_change(|plan| drop(plan.after_healing.drain(index..=index)));
         }
         let mut size = self.best.steps.len();
         while size > 0 {
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn keeps_only_what_the_failure_needs() {
         let constraints = PlanConstraints {
-            insist: true,
+            uses_all_faults: true,
             nodes: vec![5],
             clients: 6,
             ..PlanConstraints::default()
@@ -119,7 +119,7 @@ mod tests {
         let small = shrink(&Plan { clients: 6, ..plan }, 500, fails);
         assert_eq!(small.steps.len(), 1);
         assert_eq!((small.clients, small.nodes, small.operations), (3, 1, 1));
-        assert!(small.calm.is_empty());
+        assert!(small.after_healing.is_empty());
         assert!(fails(&small));
     }
 

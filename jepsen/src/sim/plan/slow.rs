@@ -106,8 +106,8 @@ pub(crate) struct SlowPlan {
 }
 
 impl SlowPlan {
-    /// Generates slowdowns for `plan` from a random subset of `kinds`, or from all with `insist`.
-    pub(crate) fn draw(plan: &Plan, kinds: &[SlowKind], insist: bool) -> Self {
+    /// Generates slowdowns for `plan` from a random subset of `kinds`, or from all with `uses_all_faults`.
+    pub(crate) fn draw(plan: &Plan, kinds: &[SlowKind], uses_all_faults: bool) -> Self {
         let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x736c_6f77);
         let mut slow = Self::default();
         for kind in kinds {
@@ -117,7 +117,7 @@ impl SlowPlan {
                 SlowKind::Overload => 0.1,
                 SlowKind::Bandwidth | SlowKind::Apply | SlowKind::Query => 0.25,
             };
-            if !insist && !rng.random_bool(probability) {
+            if !uses_all_faults && !rng.random_bool(probability) {
                 continue;
             }
 

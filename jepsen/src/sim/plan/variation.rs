@@ -65,11 +65,11 @@ pub(crate) fn apply(seed: u64, mut plan: Plan, constraints: &PlanConstraints) ->
 /// Inserts either one admin operation, or up to four faults close to existing ones so that they
 /// overlap.
 fn mutate(plan: &mut Plan, rng: &mut SmallRng, constraints: &PlanConstraints) {
-    let first_action = plan.calm.iter().position(|fault| fault.kind() == Kind::Order);
+    let first_action = plan.after_healing.iter().position(|fault| fault.kind() == Kind::Order);
     let kinds = constraints.safety_phase_kinds();
     if let Some(first) = first_action.filter(|_| kinds.is_empty() || rng.random_bool(0.4)) {
-        let at = rng.random_range(first..=plan.calm.len());
-        return plan.calm.insert(at, Kind::Order.draw(rng, plan.nodes));
+        let at = rng.random_range(first..=plan.after_healing.len());
+        return plan.after_healing.insert(at, Kind::Order.draw(rng, plan.nodes));
     }
     for _ in 0..rng.random_range(1..=4) {
         let Some(kind) = kinds.choose(rng) else { return };

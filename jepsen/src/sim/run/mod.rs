@@ -70,20 +70,20 @@ const CLUSTER_TIME_TOLERANCE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct RunResult {
     /// The trace hash, statistics and coverage.
-    pub traces: RunStats,
+    pub stats: RunStats,
     /// The first violation, or `None` if the run passed.
     pub violation: Option<Violation>,
     /// The client history. Empty if the run passed.
     pub history: Vec<Event>,
     /// The number of checks that each oracle performed.
-    pub looked: Vec<(&'static str, u64)>,
+    pub check_counts: Vec<(&'static str, u64)>,
 }
 
 /// The full record of a run, before its history is checked.
 #[derive(Debug)]
 pub struct RunRecord<S: StateMachine> {
     /// The trace hash, statistics and coverage.
-    pub traces: RunStats,
+    pub stats: RunStats,
     /// The first violation detected during the run.
     pub violation: Option<Violation>,
     /// The client history.
@@ -91,11 +91,11 @@ pub struct RunRecord<S: StateMachine> {
     /// The operation numbers of the commands, in the order on which the replicas agreed.
     pub order: Vec<u64>,
     /// The final state of the cluster. Empty if the run ended early.
-    pub rest: FinalState,
+    pub final_state: FinalState,
     /// The time at which each node first applied each command, by operation number.
     pub applied: BTreeMap<u64, BTreeMap<Host, Duration>>,
     /// The number of checks that each oracle performed.
-    pub looked: Vec<(&'static str, u64)>,
+    pub check_counts: Vec<(&'static str, u64)>,
 }
 
 /// Feeds a run's events to the oracles, and records the apply order.
@@ -152,7 +152,7 @@ impl RunObserver {
             Observation::Wiped { .. } => Exemption::WipedDisk.record(),
             Observation::Failed { node, reason, expected: false } => {
                 let message = format!("node {node} {reason}");
-                self.failure.get_or_insert(Violation { oracle: "node", at, sentence: message });
+                self.failure.get_or_insert(Violation { oracle: "node", at, message });
             }
             _ => {}
         }
@@ -186,7 +186,7 @@ impl RunObserver {
         }
         let previous_time = self.contexts.last().map_or(Time::default(), At::time);
         let known = record(&mut self.contexts);
-        let make_violation = |oracle, message| Some(Violation { oracle, at, sentence: message });
+        let make_violation = |oracle, message| Some(Violation { oracle, at, message });
         let true_time = Time::from_millis(0) + EPOCH + at;
         let time = context.time();
 
@@ -257,7 +257,7 @@ pub(super) fn run_inspected<S: StateMachine>(
     inspect: &dyn Fn(&RunRecord<S>, &ApplyTimeline),
 ) -> RunResult {
     let (run_record, inputs) = simulate_from(old_version, extra_step, plan, suite, bug, log);
-    let at = run_record.traces.simulated;
+    let at = run_record.stats.simulated;
 
     // A mistake in the state machine takes precedence, because it explains any other violation.
     let mistake = check_state_type(suite, &run_record, &inputs.contexts);
@@ -275,16 +275,15 @@ pub(super) fn run_inspected<S: StateMachine>(
             });
             let (failure, check_counts) =
                 checked.unwrap_or_else(|message| (Some(("panic", message)), Vec::new()));
-            let violation =
-                failure.map(|(oracle, message)| Violation { oracle, at, sentence: message });
+            let violation = failure.map(|(oracle, message)| Violation { oracle, at, message });
             (violation, check_counts)
         }
     };
 
     let history =
         if violation.is_some() { history::events(&run_record.entries) } else { Vec::new() };
-    let check_counts = run_record.looked.into_iter().chain(check_counts).collect();
-    RunResult { traces: run_record.traces, violation, history, looked: check_counts }
+    let check_counts = run_record.check_counts.into_iter().chain(check_counts).collect();
+    RunResult { stats: run_record.stats, violation, history, check_counts }
 }
 
 /// Checks a user's state machine on the commands of a run, even one that ended early.
@@ -298,8 +297,8 @@ fn check_state_type<S: StateMachine>(
     }
 
     // Other checks report a panic outside `apply`, `tick` and `query`.
-    let (oracle, sentence) = catch_panic(|| state_type::check(run_record, contexts)).ok()??;
-    Some(Violation { oracle, at: run_record.traces.simulated, sentence })
+    let (oracle, message) = catch_panic(|| state_type::check(run_record, contexts)).ok()??;
+    Some(Violation { oracle, at: run_record.stats.simulated, message })
 }
 
 /// Executes a plan and returns its full record, without checking the history. `log` receives the
@@ -361,22 +360,22 @@ fn simulate_from<S: StateMachine>(
 
     let mut run_observer = run_observer.take();
     let mut panicked = None;
-    let (result, traces) = outcome.unwrap_or_else(|panic_text| {
+    let (result, stats) = outcome.unwrap_or_else(|panic_text| {
         let at = Duration::ZERO;
-        panicked = Some(Violation { oracle: "panic", at, sentence: panic_text });
+        panicked = Some(Violation { oracle: "panic", at, message: panic_text });
         (Err(world::Stop::Halted), RunStats::default())
     });
 
-    let at = traces.simulated;
+    let at = stats.simulated;
     let mut final_state = FinalState::default();
     let mut artifacts = RunArtifacts::default();
     let mut violation = run_observer.violation().or(panicked).or_else(|| {
-        let (host, panic_text) = traces.panics.first()?;
+        let (host, panic_text) = stats.panics.first()?;
         let message = format!("a task on host {host} panicked: {panic_text}");
-        Some(Violation { oracle: "panic", at, sentence: message })
+        Some(Violation { oracle: "panic", at, message })
     });
     if violation.is_none() {
-        let liveness = |message| Some(Violation { oracle: "liveness", at, sentence: message });
+        let liveness = |message| Some(Violation { oracle: "liveness", at, message });
         match result {
             Ok(Ok((end_state, end_artifacts))) => {
                 if plan.mode == Mode::Strong {
@@ -396,13 +395,13 @@ fn simulate_from<S: StateMachine>(
         Mode::Eventual => (final_state.order.clone(), Vec::new()),
     };
     let run_record = RunRecord {
-        traces,
+        stats,
         violation,
         entries: record.entries(),
         order,
-        rest: final_state,
+        final_state,
         applied: run_observer.applied,
-        looked: check_counts,
+        check_counts,
     };
     (run_record, CheckInputs { contexts: run_observer.contexts, artifacts })
 }
@@ -429,7 +428,7 @@ fn check_run<S: StateMachine>(
 ) -> FinalCheckResult {
     let CheckInputs { contexts, artifacts } = inputs;
     let RunArtifacts { client_mirror, node_mirror, leader_tasks, embedded_reads, .. } = artifacts;
-    let RunRecord { entries, order, rest: final_state, .. } = run_record;
+    let RunRecord { entries, order, final_state, .. } = run_record;
     let operations = typed(entries);
     if plan.mode == Mode::Eventual {
         let (failure, check_counts) = check_eventual_run(suite, run_record, &operations);
@@ -447,7 +446,7 @@ fn check_run<S: StateMachine>(
 
     let mut watch_checks = 0;
     for mirror in [client_mirror, node_mirror] {
-        match mirror.judge(order) {
+        match mirror.check(order) {
             Ok((states, changes)) => watch_checks += states + changes as u64,
             Err(message) => return (Some(("watch", message)), Vec::new()),
         }
@@ -566,7 +565,7 @@ fn check_eventual_run<S: StateMachine>(
     run_record: &RunRecord<S>,
     operations: &[Typed<S>],
 ) -> FinalCheckResult {
-    let RunRecord { entries, order, rest: final_state, .. } = run_record;
+    let RunRecord { entries, order, final_state, .. } = run_record;
     let acknowledged = operations.iter().filter(|o| o.is_write() && o.returned.is_some()).count();
     let mut check_counts = vec![
         (CONVERGENCE, final_state.replicas.len() as u64),
@@ -595,7 +594,7 @@ fn check_eventual_run<S: StateMachine>(
     }
 
     if let Some(check_sessions) = &suite.guarantees {
-        let with_token = entries.iter().filter(|entry| entry.manner == RoutingPolicy::Session);
+        let with_token = entries.iter().filter(|entry| entry.routing == RoutingPolicy::Session);
         let processes = with_token.map(|entry| entry.process).collect();
         let (checked, message) = check_sessions(operations, order, &processes);
         check_counts.push((GUARANTEES, checked));

@@ -65,7 +65,7 @@ pub struct FinalState {
     /// a disk rollback may have lost. `None` in strong mode.
     pub revoked: Option<BTreeSet<u64>>,
     /// The faults that fired.
-    pub episodes: Vec<FiredFault>,
+    pub fired_faults: Vec<FiredFault>,
     /// The time at which all faults were healed.
     pub healed: Duration,
     /// The time from healing to convergence. Eventual mode only.
@@ -183,7 +183,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         }
     }
 
-    let episodes = nemesis::run(&cluster, &plan.steps, start, &hosts).await;
+    let fired_faults = nemesis::run(&cluster, &plan.steps, start, &hosts).await;
     SimRuntime::sleep(deadline.saturating_sub(world::now())).await;
 
     nemesis::heal(&cluster, &plan.links);
@@ -232,7 +232,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         world::kill(node);
         cluster.network.unplug(node);
     }
-    Ok((FinalState { episodes, healed: healed_at, ..final_state }, artifacts))
+    Ok((FinalState { fired_faults, healed: healed_at, ..final_state }, artifacts))
 }
 
 /// Starts the founders concurrently, and then their supervisor.
@@ -259,14 +259,14 @@ async fn run_final_scenario<S: StateMachine>(
 ) -> Result<(), String> {
     let is_final_scenario =
         |fault: &&Fault| **fault == Fault::Recover || Kind::ENDINGS.contains(&fault.kind());
-    let Some(fault) = plan.calm.iter().find(is_final_scenario) else { return Ok(()) };
+    let Some(fault) = plan.after_healing.iter().find(is_final_scenario) else { return Ok(()) };
 
     // Make sure that the log has a write that no snapshot includes yet.
     wait_for_write(cluster, suite, clients).await?;
     final_state.replicas = wait_for_replicas(cluster).await?;
 
     match *fault {
-        Fault::Schism(fault_target, split) => {
+        Fault::SplitBrain(fault_target, split) => {
             split_brain::run_mistaken_recovery(cluster, suite, clients, fault_target, split)
                 .await?;
         }
@@ -295,7 +295,7 @@ async fn run_operator_actions<S: StateMachine>(
     final_state: &mut FinalState,
 ) -> Result<(), String> {
     let actions: Vec<_> = plan
-        .calm
+        .after_healing
         .iter()
         .filter_map(|fault| match *fault {
             Fault::Order { order, hurry: true } => Some((order, Pace::Hurried)),
@@ -360,7 +360,7 @@ async fn final_reads<S: StateMachine>(
     nodes.retain(|node| cluster.is_up(*node));
     for _ in 0..nodes.len() {
         let mut client = clients.new_client(&nodes, RoutingPolicy::Sticky);
-        for query in &suite.last {
+        for query in &suite.final_reads {
             let op = Op::Read(query.clone());
             retry_until_ok(clients, &mut client, &op, "a final read has not succeeded").await?;
         }
@@ -407,7 +407,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
 
     let mut notices = std::mem::take(&mut clients.notices);
     let mut rolled_back_operations = BTreeSet::new();
-    for fault in &plan.calm {
+    for fault in &plan.after_healing {
         let earlier_operations = clients.operation_numbers();
         // Collect revocation notices before a scenario that may discard the disk that holds them.
         let preserves_notices = matches!(fault, Fault::Close(_));
@@ -484,7 +484,7 @@ async fn strong_liveness_phase<S: StateMachine>(
     .await?;
     join::wait_until_joined(cluster).await?;
 
-    for fault in &plan.calm {
+    for fault in &plan.after_healing {
         eventually("an admin operation on the healed cluster has not completed", async || {
             match nemesis::operate(cluster, fault).await {
                 Attempt::Done => {

@@ -53,10 +53,10 @@ pub(crate) struct PartialNetwork {
 }
 
 impl PartialNetwork {
-    /// Chooses a network for some of the plans that can have one, or for all of them with `insist`.
-    pub(crate) fn draw(plan: &Plan, insist: bool) -> Option<Self> {
+    /// Chooses a network for some of the plans that can have one, or for all of them with `uses_all_faults`.
+    pub(crate) fn draw(plan: &Plan, uses_all_faults: bool) -> Option<Self> {
         let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x0072_656c_6179);
-        let is_chosen = rng.random_bool(PROBABILITY) || insist;
+        let is_chosen = rng.random_bool(PROBABILITY) || uses_all_faults;
         let nodes = usize::try_from(plan.nodes).ok()?;
         // The previous application version rejects the commands of some workloads.
         let can_run = plan.mode == Mode::Eventual && nodes >= 3 && !plan.needs_old_version();

@@ -73,9 +73,9 @@ impl BackupFile {
             ..Settings::default()
         };
 
-        let (result, traces) =
+        let (result, stats) =
             World::run(settings, self.run_restored_cluster(&plan, suite, keys, &ticks));
-        if let Some((host, message)) = traces.panics.first() {
+        if let Some((host, message)) = stats.panics.first() {
             return Err(format!("a task on host {host} panicked: {message}"));
         }
         result.map_err(|stop| failure.take().unwrap_or_else(|| stop.to_string()))?

@@ -88,7 +88,7 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         let mut clients = Clients::new(cluster.clone(), Record::default(), plan.mode);
         let client = clients.new_client(&NODES, RoutingPolicy::Sticky).primary_client();
         let rng = SmallRng::seed_from_u64(seed);
-        let queries = suite.last.clone();
+        let queries = suite.final_reads.clone();
         UpgradeScenario { cluster, suite, skipped, old_version, client, rng, op_number: 0, queries }
             .run()
             .await

@@ -89,7 +89,7 @@ pub(crate) async fn run_mistaken_recovery<S: StateMachine>(
         Split::CutOff => "a recovered node reached its old cluster",
         Split::Grown => "both sides of a split brain reconnected",
     });
-    world::reach(Kind::Schism.reached());
+    world::reach(Kind::SplitBrain.reached());
     Ok(())
 }
 

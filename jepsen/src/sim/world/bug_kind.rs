@@ -30,7 +30,7 @@ pub enum LogBug {
 
 impl Bug {
     /// Returns the [`LogBug`], if this is a bug in the log.
-    pub fn of_log(self) -> Option<LogBug> {
+    pub fn as_log_bug(self) -> Option<LogBug> {
         match self {
             Bug::Log(bug) => Some(bug),
             _ => None,

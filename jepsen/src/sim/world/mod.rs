@@ -178,7 +178,7 @@ impl World {
         let hosts = with_world(|world| world.tasks.hosts()).unwrap_or_default();
         hosts.into_iter().for_each(tear_down_host);
         let world = WORLD.with(|world| world.replace(None));
-        let traces = world.map(|mut world| {
+        let stats = world.map(|mut world| {
             drop(world.tasks.clear());
             RunStats {
                 hash: world.hasher.finish(),
@@ -188,7 +188,7 @@ impl World {
                 panics: world.panics,
             }
         });
-        (result, traces.unwrap_or_default())
+        (result, stats.unwrap_or_default())
     }
 
     fn rng(&mut self, stream: Stream) -> &mut SmallRng {

@@ -69,7 +69,7 @@ impl Oracle for Durability {
         Ok(())
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

@@ -63,7 +63,7 @@ impl Oracle for ElectionSafety {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

@@ -49,7 +49,7 @@ impl Oracle for ExactlyOnce {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

@@ -162,6 +162,6 @@ impl OracleFixture {
     }
 
     pub(super) fn checks(&self) -> u64 {
-        self.oracle.looked()
+        self.oracle.check_counts()
     }
 }

@@ -32,7 +32,7 @@ impl Oracle for LeaderCompleteness {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

@@ -57,7 +57,7 @@ impl Oracle for LogMatching {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

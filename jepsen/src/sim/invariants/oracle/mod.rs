@@ -11,7 +11,7 @@
 //!
 //! - Check observed events, not the status that a node reports about itself.
 //! - Check each observation against the model's state just before that observation.
-//! - Count the checks in [`Oracle::looked`]. A run says nothing about a property that was never
+//! - Count the checks in [`Oracle::check_counts`]. A run says nothing about a property that was never
 //!   checked.
 //! - Take logarithmic time per entry, because oracles run throughout every simulation. Node starts,
 //!   elections and disk wipes may take time linear in the log length.
@@ -64,7 +64,7 @@ pub(crate) trait Oracle: fmt::Debug {
 
     /// Returns the number of checks performed. Zero means that the run did not exercise this
     /// oracle.
-    fn looked(&self) -> u64;
+    fn check_counts(&self) -> u64;
 }
 
 /// A violation of an invariant.
@@ -76,12 +76,12 @@ pub struct Violation {
     /// The simulated time since the start of the run.
     pub at: Duration,
     /// A description of the violation.
-    pub sentence: String,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} check failed at {:?}: {}", self.oracle, self.at, self.sentence)
+        write!(f, "{} check failed at {:?}: {}", self.oracle, self.at, self.message)
     }
 }
 
@@ -120,13 +120,13 @@ impl OracleSet {
             return;
         }
         for oracle in &mut self.oracles {
-            if let Err(sentence) = oracle.observe(observation, &self.model) {
-                self.violation = Some(Violation { oracle: oracle.name(), at, sentence });
+            if let Err(message) = oracle.observe(observation, &self.model) {
+                self.violation = Some(Violation { oracle: oracle.name(), at, message });
                 return;
             }
         }
-        if let Err(sentence) = self.model.observe(observation) {
-            self.violation = Some(Violation { oracle: LEDGER, at, sentence });
+        if let Err(message) = self.model.observe(observation) {
+            self.violation = Some(Violation { oracle: LEDGER, at, message });
         }
     }
 
@@ -136,8 +136,8 @@ impl OracleSet {
             return;
         }
         for oracle in &mut self.oracles {
-            if let Err(sentence) = oracle.finish(members, &self.model) {
-                self.violation = Some(Violation { oracle: oracle.name(), at, sentence });
+            if let Err(message) = oracle.finish(members, &self.model) {
+                self.violation = Some(Violation { oracle: oracle.name(), at, message });
                 return;
             }
         }
@@ -150,7 +150,7 @@ impl OracleSet {
 
     /// Returns each oracle's name and the number of checks that it performed.
     pub(crate) fn coverage(&self) -> Vec<(&'static str, u64)> {
-        self.oracles.iter().map(|oracle| (oracle.name(), oracle.looked())).collect()
+        self.oracles.iter().map(|oracle| (oracle.name(), oracle.check_counts())).collect()
     }
 }
 

@@ -58,7 +58,7 @@ impl Oracle for Monotonicity {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

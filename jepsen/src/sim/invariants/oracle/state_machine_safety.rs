@@ -83,7 +83,7 @@ impl Oracle for StateMachineSafety {
         Ok(())
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

@@ -24,12 +24,12 @@ fn run_observed<T>(seed: u64, main: impl FnOnce(&SimDisk) -> T) -> (T, Vec<Obser
         false
     });
     let settings = Settings { seed, observer: Some(observer), ..Settings::default() };
-    let (result, traces) = World::run(settings, async {
+    let (result, stats) = World::run(settings, async {
         world::boot(1);
         main(&SimDisk::new(1, ms(10, 20)))
     });
     let observations = observations.lock().unwrap().clone();
-    (result.unwrap(), observations, traces)
+    (result.unwrap(), observations, stats)
 }
 
 fn read(disk: &SimDisk, name: &str) -> io::Result<Vec<u8>> {
@@ -295,7 +295,7 @@ fn run_four_steps(disk: &SimDisk) -> Vec<bool> {
 fn scheduled_power_failure_disables_disk_until_boot() {
     // The third step renames the file twice, so it counts as two operations.
     for (allowed, done) in [(0, 0), (1, 1), (2, 2), (3, 2), (4, 3)] {
-        let ((), _, traces) = run_observed(allowed.into(), |disk| {
+        let ((), _, stats) = run_observed(allowed.into(), |disk| {
             create_durable(disk, "file", b"kept");
             disk.crash_after(allowed);
             let expected: Vec<bool> = (0..4).map(|at| at < done).collect();
@@ -315,7 +315,7 @@ fn scheduled_power_failure_disables_disk_until_boot() {
             drop(create(disk, "file", b""));
             assert_eq!(run_four_steps(disk), [true; 4], "the power fails only once");
         });
-        assert!(traces.panics.is_empty());
+        assert!(stats.panics.is_empty());
     }
 }
 
@@ -421,7 +421,7 @@ fn slow_or_stalled_disk_increases_fsync_latency() {
 
 #[test]
 fn snapshot_is_observed_on_rename() {
-    let (hash, observations, traces) = run_observed(1, |disk| {
+    let (hash, observations, stats) = run_observed(1, |disk| {
         drop(create_durable(disk, "temporary-1", b"state"));
         drop(create_durable(disk, "temporary-2", b"identity"));
         disk.rename("temporary-2", "identity").unwrap();
@@ -430,7 +430,7 @@ fn snapshot_is_observed_on_rename() {
     });
     let (name, last) = ("snapshot-2-1f-built".to_owned(), LogId { term: 2, index: 31 });
     assert_eq!(observations, [Observation::Snapshot { node: 1, name, last, hash }]);
-    assert_eq!(traces.reached.get("a snapshot was built"), Some(&1));
+    assert_eq!(stats.reached.get("a snapshot was built"), Some(&1));
 }
 
 #[test]

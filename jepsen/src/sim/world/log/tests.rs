@@ -155,9 +155,9 @@ fn run<T>(seed: u64, main: impl Future<Output = T>) -> (T, Vec<Observation>, Run
         false
     });
     let settings = Settings { seed, observer: Some(observer), ..Settings::default() };
-    let (result, traces) = World::run(settings, main);
+    let (result, stats) = World::run(settings, main);
     let observations = observations.lock().unwrap().clone();
-    (result.unwrap(), observations, traces)
+    (result.unwrap(), observations, stats)
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn recovered_entries_survive_later_power_loss() {
 fn torn_tail_is_truncated_and_appends_continue() {
     let (mut ends, mut reached) = (BTreeSet::new(), BTreeSet::new());
     for seed in 0..300 {
-        let ((), _, traces) = run(seed, async {
+        let ((), _, stats) = run(seed, async {
             let mut fixture = LogFixture::new(None);
             fixture.write(LogOp::Append(entries(1, 0..3)));
             fixture.wait_for_sync().await;
@@ -336,7 +336,7 @@ fn torn_tail_is_truncated_and_appends_continue() {
             fixture.restart(true).unwrap();
             assert_eq!(fixture.log.state().last, Some(id(2, next)), "seed {seed}");
         });
-        reached.extend(traces.reached.into_keys());
+        reached.extend(stats.reached.into_keys());
     }
     assert!(ends.contains(&3) && ends.contains(&30) && ends.len() > 5, "{ends:?}");
     for torn in ["a write was torn", "sectors were written out of order"] {
@@ -383,7 +383,7 @@ fn corruption_is_reported_with_file_and_offset() {
 #[test]
 fn fsync_failure_fails_pending_and_later_writes() {
     for seed in 0..100 {
-        let ((), observed, traces) = run(seed, async {
+        let ((), observed, stats) = run(seed, async {
             let mut fixture = LogFixture::new(None);
             fixture.write(LogOp::Append(entries(1, 0..1)));
             fixture.wait_for_sync().await;
@@ -404,7 +404,7 @@ fn fsync_failure_fails_pending_and_later_writes() {
         let acknowledged =
             |observed: &&Observation| matches!(observed, Observation::Promised { .. });
         assert_eq!(observed.iter().filter(acknowledged).count(), 1);
-        assert_eq!(traces.reached.get("a log write failed"), Some(&1));
+        assert_eq!(stats.reached.get("a log write failed"), Some(&1));
     }
 }
 

@@ -106,9 +106,8 @@ impl NetworkFixture {
 }
 
 fn run<T>(seed: u64, main: impl Future<Output = T>) -> (T, RunStats) {
-    let (result, traces) =
-        World::run(Settings { seed, shuffle: true, ..Settings::default() }, main);
-    (result.unwrap(), traces)
+    let (result, stats) = World::run(Settings { seed, shuffle: true, ..Settings::default() }, main);
+    (result.unwrap(), stats)
 }
 
 fn reason(result: Result<impl fmt::Debug, RpcError>) -> String {
@@ -162,13 +161,13 @@ fn one_way_cut_drops_and_counts_requests_or_replies() {
 
 #[test]
 fn a_partition_cuts_the_links_of_its_shape() {
-    let (_, traces) = run(1, async {
+    let (_, stats) = run(1, async {
         let fixture = NetworkFixture::new(Links::default()).await;
         let shape = world::draw(Stream::Nemesis, |rng| Shape::One.links(&[1, 2], rng, None));
         fixture.network.partition(shape.unwrap());
         assert_eq!(reason(fixture.call(Lane::Log, "a").await), "lost: timed out");
     });
-    assert_eq!(traces.reached, BTreeMap::from([("network: cut both ways", 1)]));
+    assert_eq!(stats.reached, BTreeMap::from([("network: cut both ways", 1)]));
 }
 
 #[test]
@@ -264,7 +263,7 @@ fn log_and_snapshot_lanes_are_ordered_but_control_is_not() {
     for seed in 0..50 {
         for lane in [Lane::Log, Lane::Snapshot, Lane::Control] {
             let links = Links { delay: ms(0, 50), duplicate: 0.2, ..Links::default() };
-            let ((), traces) = run(seed, async {
+            let ((), stats) = run(seed, async {
                 let fixture =
                     NetworkFixture::with_service_time(links, Duration::from_millis(5)).await;
                 let bodies: Vec<String> = (10..30).map(|number| number.to_string()).collect();
@@ -286,7 +285,7 @@ fn log_and_snapshot_lanes_are_ordered_but_control_is_not() {
                     assert!(same, "seed {seed}: {begin} and then {end}");
                 }
             });
-            duplicated += u32::from(traces.reached.contains_key("network: duplicated"));
+            duplicated += u32::from(stats.reached.contains_key("network: duplicated"));
         }
     }
     assert_eq!(reordered, 50);
@@ -295,13 +294,13 @@ fn log_and_snapshot_lanes_are_ordered_but_control_is_not() {
 
 #[test]
 fn panicking_service_does_not_block_lane() {
-    let (_, traces) = run(1, async {
+    let (_, stats) = run(1, async {
         let fixture = NetworkFixture::new(Links::default()).await;
         assert_eq!(reason(fixture.call(Lane::Log, "panic").await), "lost: timed out");
         fixture.call(Lane::Log, "next").await.unwrap();
     });
-    assert_eq!(traces.panics.len(), 1);
-    assert_eq!(traces.panics[0].0, 2, "the panic belongs to the serving host");
+    assert_eq!(stats.panics.len(), 1);
+    assert_eq!(stats.panics[0].0, 2, "the panic belongs to the serving host");
 }
 
 #[test]
@@ -428,7 +427,7 @@ fn reset_fails_only_calls_in_flight() {
 fn same_seed_reproduces_run() {
     let run_once = |seed| {
         let links = Links { delay: ms(0, 400), loss: 0.1, duplicate: 0.2, late: true };
-        let (results, traces) = run(seed, async {
+        let (results, stats) = run(seed, async {
             let fixture = NetworkFixture::with_service_time(links, SECOND).await;
             let lanes = [Lane::Control, Lane::Log, Lane::Client];
             let calls = join_all((0..30).map(|at| fixture.call(lanes[at % 3], "x")));
@@ -443,7 +442,7 @@ fn same_seed_reproduces_run() {
             };
             join(calls, faults).await.0
         });
-        (results, traces.hash, traces.reached)
+        (results, stats.hash, stats.reached)
     };
     let hashes: BTreeSet<u64> = (0..20)
         .map(|seed| {

@@ -56,7 +56,7 @@ impl Oracle for CommitSafety {
         }
     }
 
-    fn looked(&self) -> u64 {
+    fn check_counts(&self) -> u64 {
         self.checks
     }
 }

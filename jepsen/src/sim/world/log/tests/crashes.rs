@@ -118,13 +118,13 @@ fn crash_tests_cover_every_disk_fault() {
     let mut hashes = BTreeSet::new();
     let mut reached = BTreeSet::new();
     for seed in 0..400 {
-        let (elapsed, _, traces) = run(seed, async {
+        let (elapsed, _, stats) = run(seed, async {
             crash_test(None).await.unwrap();
             world::now()
         });
         assert!(elapsed < Duration::from_millis(150));
-        hashes.insert(traces.hash);
-        reached.extend(traces.reached.into_keys());
+        hashes.insert(stats.hash);
+        reached.extend(stats.reached.into_keys());
     }
     assert_eq!(hashes.len(), 400, "each seed produces a different run");
     let every_fault = [

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn duplicate_is_served_and_its_response_discarded() {
     for (late, lane) in [(false, Lane::Log), (false, Lane::Control), (true, Lane::Log)] {
-        let (_, traces) = run(3, async {
+        let (_, stats) = run(3, async {
             let fixture =
                 NetworkFixture::new(Links { duplicate: 1.0, late, ..Links::default() }).await;
             for body in ["a", "b", "c", "d", "e"] {
@@ -17,8 +17,8 @@ fn duplicate_is_served_and_its_response_discarded() {
             started.sort();
             assert_eq!(started, ["a", "a", "b", "b", "c", "c", "d", "d", "e", "e"]);
         });
-        assert_eq!(traces.reached.get("network: duplicated"), Some(&5));
-        assert_eq!(traces.reached.contains_key("network: late duplicate"), late);
+        assert_eq!(stats.reached.get("network: duplicated"), Some(&5));
+        assert_eq!(stats.reached.contains_key("network: late duplicate"), late);
     }
 }
 
@@ -26,7 +26,7 @@ fn duplicate_is_served_and_its_response_discarded() {
 /// then executes.
 #[test]
 fn duplicated_client_request_has_unknown_outcome() {
-    let (_, traces) = run(3, async {
+    let (_, stats) = run(3, async {
         let fixture = NetworkFixture::new(Links { duplicate: 1.0, ..Links::default() }).await;
         for body in ["a", "b", "c"] {
             assert!(reason(fixture.call(Lane::Client, body).await).starts_with("lost: "));
@@ -34,5 +34,5 @@ fn duplicated_client_request_has_unknown_outcome() {
         SimRuntime::sleep(SECOND).await;
         assert_eq!(fixture.started(), ["a", "a", "b", "b", "c", "c"]);
     });
-    assert_eq!(traces.reached.get("network: duplicated"), Some(&3));
+    assert_eq!(stats.reached.get("network: duplicated"), Some(&3));
 }

@@ -28,7 +28,7 @@ async fn call_during_pause(
 fn paused_host_reads_response_after_resuming() {
     let read_at = |seed| {
         let after = Duration::from_millis(35);
-        let (since_resume, traces) = run(seed, async {
+        let (since_resume, stats) = run(seed, async {
             let fixture =
                 NetworkFixture::new(Links { delay: ms(20, 30), ..Links::default() }).await;
             let (reply, started) = call_during_pause(&fixture, 1, after).await;
@@ -37,7 +37,7 @@ fn paused_host_reads_response_after_resuming() {
             world::now() - after - PAUSE_DURATION
         });
         assert!(since_resume < Duration::from_millis(5), "{since_resume:?}");
-        (since_resume, traces.hash)
+        (since_resume, stats.hash)
     };
     assert_eq!(read_at(1), read_at(1));
     assert_ne!(read_at(1).0, read_at(2).0, "buffered responses are read after a random delay");
