@@ -8,16 +8,18 @@
 
 use std::time::{Duration, Instant};
 
+use clap::Args;
+
 use crate::{
     outln,
     report::Exit,
     sim::{
         bug::{BugSpec, catalogue},
-        campaign::{Campaign, seeds},
+        campaign::Campaign,
         invariants::oracle::Violation,
+        seeds,
     },
 };
-use clap::Args;
 
 /// Inject each known bug in turn and verify that the simulator catches it.
 #[derive(Debug, Args)]
@@ -93,13 +95,13 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
 
 fn search_for_bug(bug: &'static BugSpec, jobs: usize, args: &BugsArgs) -> BugSearch {
     let started = Instant::now();
-    let campaign = Campaign { planted: Some(bug), ..Campaign::default() };
+    let mut campaign = Campaign::new(sixbells::Mode::Strong);
+    campaign.bug = Some(bug);
     let mut caught = None;
     let mut catches = 0;
     let mut seeds_tried = 0;
     while catches < args.catches {
-        let Some((case, outcome)) = campaign.sweep(seeds_tried..bug.budget, jobs, |_| {}).failed
-        else {
+        let Some((case, outcome)) = campaign.sweep(seeds_tried..bug.budget, jobs).failed else {
             caught = None;
             seeds_tried = bug.budget;
             break;
@@ -110,8 +112,7 @@ fn search_for_bug(bug: &'static BugSpec, jobs: usize, args: &BugsArgs) -> BugSea
     }
     let elapsed = started.elapsed();
 
-    let control_run =
-        |seed: u64| campaign.extended_case(seed, &[]).without_bug().run(None).violation;
+    let control_run = |seed: u64| campaign.case(seed).without_bug().run(None).violation;
     let first = if args.quick { seeds_tried - 1 } else { 0 };
     let results =
         seeds::each(first..seeds_tried, jobs, control_run, |_, violation| violation.is_some());

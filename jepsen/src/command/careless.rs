@@ -12,16 +12,16 @@ use crate::{
     outln,
     report::Exit,
     sim::{
-        campaign::seeds,
+        run::TraceLog,
         scenarios::{
             careless::{self, Outcome},
             careless_eventual,
         },
+        seeds,
     },
 };
 
-type TraceWriter = Box<dyn FnMut(String)>;
-type Scenario = fn(u64, Option<TraceWriter>) -> Outcome;
+type Scenario = fn(u64, Option<TraceLog>) -> Outcome;
 
 fn scenario(mode: Mode) -> Scenario {
     match mode {
@@ -31,7 +31,7 @@ fn scenario(mode: Mode) -> Scenario {
 }
 
 /// Runs one seed, and prints the operator's steps and the trace hash.
-pub(super) fn run_seed(mode: Mode, seed: u64, log: Option<TraceWriter>) -> Exit {
+pub(super) fn run_seed(mode: Mode, seed: u64, log: Option<TraceLog>) -> Exit {
     report(mode, seed, &scenario(mode)(seed, log))
 }
 

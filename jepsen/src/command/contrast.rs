@@ -5,23 +5,22 @@
 //!
 //! The exit code is 1 if a mode violated a guarantee, and 255 if an expected anomaly was missing.
 
-use std::fs;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::Context;
+use clap::Args;
+use sixbells::Mode;
 
 use super::{BadArguments, shutdown_signal};
 use crate::{
     contrast::{Contrast, Finding, Setting, page, processes, scenario, table},
     errln, outln,
     report::Exit,
-    sim::{Kind, campaign::seeds},
+    sim::{Kind, plan::Phase, seeds},
     store::RunFolder,
     terminal::ColorChoice,
     workload::Workload,
 };
-use anyhow::Context;
-use clap::Args;
-use sixbells::Mode;
 
 /// The simulator's faults that can also be injected into real processes in both modes.
 const PROCESS_FAULTS: &[Kind] = &[Kind::Kill, Kind::Pause, Kind::Partition, Kind::Restart];
@@ -196,7 +195,13 @@ fn summary_line(seed: u64, contrast: &Contrast) -> String {
 fn parse_fault(name: &str, processes: bool) -> Result<Kind, BadArguments> {
     let (command, kinds) =
         if processes { ("contrast --processes", PROCESS_FAULTS) } else { ("contrast", Kind::ALL) };
-    let supported = || kinds.iter().copied().filter(|kind| !Kind::STRONG.contains(kind));
+    // Only the faults that both modes get during the load are comparable. There is no old version
+    // to upgrade from.
+    let is_comparable = |kind: &Kind| {
+        matches!(kind.phase(Mode::Eventual), Phase::Safety | Phase::Overlay)
+            && *kind != Kind::Upgrade
+    };
+    let supported = || kinds.iter().copied().filter(is_comparable);
     supported().find(|kind| kind.name() == name).ok_or_else(|| {
         let names = supported().map(Kind::name).collect::<Vec<_>>().join(", ");
         BadArguments(format!("`{command}` does not support the fault `{name}`; use: {names}"))

@@ -7,15 +7,19 @@
 //!
 //! If any node misbehaves, the command exits with 1 and keeps that node's directory.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use sixbells::{LogEngine, Mode};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use crate::{
     cluster::{Cluster, Plan},
@@ -28,7 +32,7 @@ use crate::{
     },
     outln,
     report::Exit,
-    sim::campaign::seeds,
+    sim::seeds,
     store::RunFolder,
 };
 

@@ -6,31 +6,34 @@
 //! A multi-seed run reports a harness failure (255) if a planned fault never fired or a required
 //! state was never reached. A single-seed run prints its coverage without checking it.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, IsTerminal, Write};
-use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, IsTerminal, Write},
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
+
+use anyhow::Context;
+use clap::Args;
+use sixbells::Mode;
 
 use super::{BadArguments, careless};
 use crate::{
     errln, outln, output,
     report::Exit,
     sim::{
-        Kind, bug,
-        campaign::{Campaign, Case, Sweep, THOROUGH_SEEDS_MIN, extended_case::ExtendedCase, seeds},
-        plan::{PlanConstraints, slow::SlowKind},
-        run::RunResult,
-        scenarios::volumes::suits_replicas,
+        bug,
+        campaign::{AnyKind, Campaign, Sweep, THOROUGH_SEEDS_MIN},
+        case::Case,
+        run::{RunResult, TraceLog},
+        seeds,
     },
     store::RunFolder,
     terminal::ColorChoice,
     workload::Workload,
 };
-use anyhow::Context;
-use clap::Args;
-use sixbells::Mode;
 
 /// The maximum number of attempts to shrink a failing case.
 const SHRINK_ATTEMPTS: u32 = 300;
@@ -61,7 +64,7 @@ pub(crate) struct SimArgs {
     /// Comma-separated cluster sizes, of which each seed picks one. Default: 1 to 7, most often 3.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: Vec<u64>,
-    #[arg(long, value_delimiter = ',', value_parser = parse_fault, help = nemesis_help())]
+    #[arg(long, value_delimiter = ',', help = nemesis_help())]
     nemesis: Vec<AnyKind>,
     /// Run the nodes as replicas, and also wipe and remount their volumes. Leaves out the faults
     /// that need an operator or change an address.
@@ -111,78 +114,11 @@ pub(crate) struct SimArgs {
     store: PathBuf,
 }
 
-/// A fault that `--nemesis` can select.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AnyKind {
-    Basic(Kind),
-    Slow(SlowKind),
-}
-
-impl AnyKind {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Basic(kind) => kind.name(),
-            Self::Slow(kind) => kind.name(),
-        }
-    }
-
-    fn may_fire_in(self, case: &ExtendedCase) -> bool {
-        match self {
-            Self::Basic(kind) => case.base.plan.kinds().any(|planned| planned == kind),
-            Self::Slow(_) => true,
-        }
-    }
-
-    fn has_fired(self, outcome: &RunResult) -> bool {
-        outcome.stats.reached.contains_key(match self {
-            Self::Basic(kind) => kind.reached(),
-            Self::Slow(kind) => kind.coverage_point(),
-        })
-    }
-}
-
 fn nemesis_help() -> String {
-    let basic = Kind::ALL.iter().map(|kind| kind.name());
-    let names: Vec<&str> = basic.chain(SlowKind::ALL.map(SlowKind::name)).collect();
     format!(
         "Comma-separated faults to inject: any of {}. Default: a random subset for each seed",
-        names.join(", ")
+        AnyKind::names()
     )
-}
-
-fn parse_fault(name: &str) -> Result<AnyKind, String> {
-    if let Some(kind) = SlowKind::ALL.into_iter().find(|kind| kind.name() == name) {
-        return Ok(AnyKind::Slow(kind));
-    }
-    // The error ends with the list of the other names.
-    let slow_names = SlowKind::ALL.map(SlowKind::name).join(", ");
-    name.parse().map(AnyKind::Basic).map_err(|error| format!("{error}, {slow_names}"))
-}
-
-impl SimArgs {
-    fn slow_kinds(&self) -> Vec<SlowKind> {
-        let mut kinds = SlowKind::supported(self.mode).to_vec();
-        kinds
-            .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
-        if self.waiters || (self.replicas && !self.panics) {
-            // These scenarios end before any worker waits, or any volume is lost.
-            kinds.retain(|kind| !matches!(kind, SlowKind::Member | SlowKind::Overload));
-        }
-        kinds
-    }
-
-    fn draw_case(&self, campaign: &Campaign, seed: u64) -> ExtendedCase {
-        // Only leases have timers, so they get more than their turn.
-        let mut campaign = campaign.clone();
-        if self.panics && seed % 4 == 1 {
-            campaign.workload.get_or_insert(Workload::Lease);
-        }
-
-        let case = campaign.extended_case(seed, &self.slow_kinds());
-        let case = if self.panics { case.with_panics() } else { case };
-        let case = if self.waiters { case.with_waiters() } else { case };
-        if self.replicas { case.with_replicas() } else { case }
-    }
 }
 
 /// Runs the command.
@@ -199,16 +135,10 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
     let campaign = build_campaign(args)?;
     if let Some(path) = &args.case {
         let bytes = fs::read(path).with_context(|| path.display().to_string());
-        let case = bytes.and_then(|bytes| Ok(ExtendedCase::from_json(&bytes)?));
+        let case = bytes.and_then(|bytes| Ok(serde_json::from_slice::<Case>(&bytes)?));
         let case = case.map_err(|e| BadArguments(format!("{}: {e:#}", path.display())))?;
-        lookup_bug(case.base.planted.as_deref())?;
-        case.base.plan.check().map_err(|e| BadArguments(format!("{}: {e}", path.display())))?;
-        if case.base.plan.kinds().any(|kind| kind == Kind::RareBranches) {
-            super::require_plant_feature("a case with the rare-branches fault")?;
-        }
-        if case.slow.slows_apply() {
-            super::require_plant_feature("a case with a slow `apply`")?;
-        }
+        lookup_bug(case.bug.as_deref())?;
+        case.plan.check().map_err(|e| BadArguments(format!("{}: {e}", path.display())))?;
         return run_case(args, &case, |_| None);
     }
     match args.seeds {
@@ -229,76 +159,70 @@ pub(super) fn lookup_bug(name: Option<&str>) -> anyhow::Result<Option<&'static b
     let Some(name) = name else { return Ok(None) };
     let found = bug::BugSpec::named(name);
     Ok(Some(found.ok_or_else(|| {
-        let names: Vec<_> = bug::catalogue().map(|planted| planted.name).collect();
+        let names: Vec<_> = bug::catalogue().map(|bug| bug.name).collect();
         BadArguments(format!("unknown bug {name:?}; this build can inject: {}", names.join(", ")))
     })?))
 }
 
 fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     args.workload.map_or(Ok(()), |workload| super::check_workload(workload, args.mode))?;
-    let active = Duration::from_secs(args.time_limit);
-    let mut constraints = PlanConstraints { active, ..PlanConstraints::of(args.mode) };
+    if args.mode == Mode::Eventual && (args.replicas || args.panics || args.waiters) {
+        return Err(
+            BadArguments("--replicas, --panics and --waiters need strong mode".into()).into()
+        );
+    }
+    if args.replicas && args.nodes.iter().any(|nodes| *nodes < 3) {
+        return Err(BadArguments("--replicas needs three nodes".into()).into());
+    }
+
+    let mut campaign = Campaign::new(args.mode);
+    campaign.workload = args.workload;
+    campaign.bug = lookup_bug(args.plant.as_deref())?;
+    campaign.constraints.active = Duration::from_secs(args.time_limit);
     if !args.nodes.is_empty() {
-        constraints.nodes.clone_from(&args.nodes);
+        campaign.constraints.nodes.clone_from(&args.nodes);
     }
-    if args.panics && args.mode == Mode::Eventual {
-        return Err(BadArguments("--panics needs strong mode".into()).into());
-    }
-    if args.waiters && args.mode == Mode::Eventual {
-        return Err(BadArguments("--waiters needs strong mode".into()).into());
-    }
+
     if args.replicas {
-        if args.mode == Mode::Eventual || args.nodes.iter().any(|nodes| *nodes < 3) {
-            return Err(BadArguments("--replicas needs strong mode and three nodes".into()).into());
-        }
-        constraints.nodes.retain(|nodes| *nodes >= 3);
-        constraints.faults.retain(|kind| suits_replicas(*kind));
+        campaign = campaign.with_replicas();
+    }
+    if args.panics {
+        campaign = campaign.with_panics();
+    } else if args.replicas {
+        campaign = campaign.without_slow_openings();
+    }
+    if args.waiters {
+        campaign = campaign.with_waiters();
     }
 
-    if args.nemesis.contains(&AnyKind::Basic(Kind::RareBranches)) {
-        super::require_plant_feature("the rare-branches fault")?;
+    let supported = Vec::from_iter(campaign.faults());
+    if let Some(fault) = args.nemesis.iter().find(|fault| !supported.contains(fault)) {
+        let names = Vec::from_iter(supported.iter().map(|kind| kind.name())).join(", ");
+        let reason = format!(
+            "the {} fault does not suit this mode and these options; use: {names}",
+            fault.name()
+        );
+        return Err(BadArguments(reason).into());
     }
-    if args.nemesis.contains(&AnyKind::Slow(SlowKind::Apply)) {
-        super::require_plant_feature("the slow-apply fault")?;
-    }
-    if !args.nemesis.is_empty() {
-        let supported = std::mem::take(&mut constraints.faults);
-        for fault in &args.nemesis {
-            match fault {
-                AnyKind::Basic(kind) if supported.contains(kind) => constraints.faults.push(*kind),
-                AnyKind::Slow(kind) if args.slow_kinds().contains(kind) => {}
-                AnyKind::Slow(_) if args.waiters => {
-                    let reason = format!("--waiters does not support the {} fault", fault.name());
-                    return Err(BadArguments(reason).into());
-                }
-                _ if args.replicas => {
-                    let reason = format!("--replicas does not support the {} fault", fault.name());
-                    return Err(BadArguments(reason).into());
-                }
-                _ => {
-                    let reason =
-                        format!("{} mode does not support the {} fault", args.mode, fault.name());
-                    return Err(BadArguments(reason).into());
-                }
-            }
-        }
-        constraints.uses_all_faults = true;
-    }
+    Ok(if args.nemesis.is_empty() { campaign } else { campaign.with_only(&args.nemesis) })
+}
 
-    let planted = lookup_bug(args.plant.as_deref())?;
-    Ok(Campaign { constraints, workload: args.workload, planted })
+fn has_fired(fault: AnyKind, outcome: &RunResult) -> bool {
+    outcome.stats.reached.contains_key(fault.coverage_point())
 }
 
 /// Runs one seed. A requested fault need not fire in it, so that any seed of a passing sweep can be
 /// replayed, but it must fire in some seed with these options.
 fn run_seed(args: &SimArgs, campaign: &Campaign) -> anyhow::Result<Exit> {
-    run_case(args, &args.draw_case(campaign, args.seed), |outcome| {
-        args.nemesis.iter().filter(|fault| !fault.has_fired(outcome)).find_map(|fault| {
+    run_case(args, &campaign.case(args.seed), |outcome| {
+        args.nemesis.iter().filter(|fault| !has_fired(**fault, outcome)).find_map(|fault| {
             let name = fault.name();
             outln!("{name} did not fire in this seed; trying whether it can in others");
-            let cases = (0..PLANS_SEARCHED).map(|seed| args.draw_case(campaign, seed));
-            let mut cases = cases.filter(|case| fault.may_fire_in(case)).take(RUNS_SEARCHED);
-            let can_fire = cases.any(|case| fault.has_fired(&case.run(None)));
+            let cases = (0..PLANS_SEARCHED).map(|seed| campaign.case(seed));
+            let mut cases = cases
+                .filter(|case| AnyKind::all_in(case).any(|kind| kind == *fault))
+                .take(RUNS_SEARCHED);
+            let can_fire = cases.any(|case| has_fired(*fault, &case.run(None)));
             (!can_fire).then(|| format!("{name} never fires with these options"))
         })
     })
@@ -307,7 +231,7 @@ fn run_seed(args: &SimArgs, campaign: &Campaign) -> anyhow::Result<Exit> {
 /// Runs one case, and prints its trace hash. `find_gap` may reject a run without a violation.
 fn run_case(
     args: &SimArgs,
-    case: &ExtendedCase,
+    case: &Case,
     find_gap: impl FnOnce(&RunResult) -> Option<String>,
 ) -> anyhow::Result<Exit> {
     let log = args.trace.as_deref().map(trace_writer).transpose()?;
@@ -322,7 +246,7 @@ fn run_case(
         stats.steps,
         stats.hash
     );
-    let seed = case.base.plan.seed;
+    let seed = case.plan.seed;
     match &outcome.violation {
         Some(_) if args.case.is_some() => report_failure(case, &outcome, None),
         Some(_) => report_failure(case, &outcome, Some(args)),
@@ -337,7 +261,7 @@ fn run_case(
     }
 }
 
-fn trace_writer(path: &Path) -> anyhow::Result<Box<dyn FnMut(String)>> {
+fn trace_writer(path: &Path) -> anyhow::Result<TraceLog> {
     let file = File::create(path).with_context(|| path.display().to_string())?;
     let mut file = BufWriter::new(file);
     let mut broken = false;
@@ -373,17 +297,15 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
 
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let range = seed_range(args.seed, count)?;
-    let slow_kinds = args.slow_kinds();
     let mutate_after =
-        if args.fresh || campaign.planted.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
-    let draw_case = |seed| args.draw_case(campaign, seed);
-    let sweep = campaign.run_batches(range, mutate_after, &draw_case, jobs, &progress);
+        if args.fresh || campaign.bug.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
+    let sweep = campaign.run_batches(range, mutate_after, jobs, &progress);
     if is_terminal {
         errln!("");
     }
 
     let elapsed = started.elapsed();
-    outln!("{}", sweep.table());
+    outln!("{}", sweep.table(campaign));
     outln!(
         "{} seeds, {:.0} simulated s in {:.1} s on {jobs} threads: {:.0} seeds per minute",
         sweep.seeds,
@@ -393,32 +315,21 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     );
 
     if let Some((case, outcome)) = &sweep.failed {
-        let case = args.draw_case(campaign, case.plan.seed);
-        return report_failure(&case, outcome, Some(args));
+        return report_failure(case, outcome, Some(args));
     }
-    report_coverage(campaign, &slow_kinds, &sweep)
+    report_coverage(campaign, &sweep)
 }
 
 fn seeds_per_minute(seeds: u64, elapsed: Duration) -> f64 {
     60.0 * seeds as f64 / elapsed.as_secs_f64().max(0.001)
 }
 
-fn report_coverage(
-    campaign: &Campaign,
-    slow_kinds: &[SlowKind],
-    sweep: &Sweep,
-) -> anyhow::Result<Exit> {
-    if let Some(planted) = campaign.planted {
-        outln!("{} was not caught in {} seeds", planted.name, sweep.seeds);
+fn report_coverage(campaign: &Campaign, sweep: &Sweep) -> anyhow::Result<Exit> {
+    if let Some(bug) = campaign.bug {
+        outln!("{} was not caught in {} seeds", bug.name, sweep.seeds);
         return Ok(Exit::Valid);
     }
-    let mut gaps = sweep.gaps(&campaign.constraints.faults);
-    gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.constraints));
-    if gaps.is_empty() && campaign.constraints.uses_all_faults {
-        gaps.extend(sweep.unfired(&campaign.constraints.faults).map(|kind| {
-            format!("{kind} never fired: run more seeds, or check that there are enough nodes")
-        }));
-    }
+    let gaps = sweep.gaps(campaign);
     for gap in &gaps {
         outln!("coverage gap: {gap}");
     }
@@ -438,12 +349,12 @@ pub(super) fn styled_verdict(verdict: &str) -> String {
 /// Prints the violation. If `store` is set, also shrinks and saves the case, and prints how to
 /// replay it.
 fn report_failure(
-    case: &ExtendedCase,
+    case: &Case,
     outcome: &RunResult,
     store: Option<&SimArgs>,
 ) -> anyhow::Result<Exit> {
     let Some(violation) = &outcome.violation else { return Ok(Exit::Valid) };
-    let seed = case.base.plan.seed;
+    let seed = case.plan.seed;
     let Some(args) = store else {
         outln!("{violation}");
         outln!(
@@ -455,7 +366,7 @@ fn report_failure(
         return Ok(Exit::Invalid);
     };
 
-    let replay = replay_command(&case.base, args);
+    let replay = replay_command(case, args);
     errln!("seed {seed} failed: {violation}\nshrinking the test case");
     let shrunk = case.shrink(violation.oracle, SHRINK_ATTEMPTS);
     let outcome = shrunk.run(None);
@@ -465,26 +376,14 @@ fn report_failure(
     folder.write_history(&outcome.history)?;
 
     outln!("{}", outcome.violation.as_ref().unwrap_or(violation));
-    let plan = &shrunk.base.plan;
+    let plan = &shrunk.plan;
     outln!(
         "minimized case: {} nodes, {} clients with at most {} operations, {} faults",
         plan.nodes,
         plan.clients,
         plan.operations,
-        plan.steps.len() + shrunk.slow.slow_steps.len()
+        plan.steps.len()
     );
-    if let Some(scenario) = shrunk.slow.slow_member {
-        outln!("  first: {scenario}");
-    }
-    if shrunk.slow.overload {
-        outln!("  first: an overload");
-    }
-    if let Some(scenario) = shrunk.large_values {
-        outln!("  first: {scenario}");
-    }
-    if let Some(network) = shrunk.partial_network {
-        outln!("  first: {network}");
-    }
     for step in &plan.steps {
         outln!(
             "  {:>7.3} s, for {:.3} s: {:?}",
@@ -493,16 +392,12 @@ fn report_failure(
             step.fault
         );
     }
-    for step in &shrunk.slow.slow_steps {
-        outln!(
-            "  {:>7.3} s, for {:.3} s: {:?} on {:?}",
-            step.at.as_secs_f64(),
-            step.lasting.as_secs_f64(),
-            step.slowdown,
-            step.target
-        );
+    for fault in plan.after_healing.iter().chain(&plan.ending) {
+        outln!("  then: {fault:?}");
     }
-    plan.after_healing.iter().for_each(|fault| outln!("  then: {fault:?}"));
+    for scenario in &shrunk.scenarios {
+        outln!("  with: {scenario:?}");
+    }
 
     outln!("replay: cargo jepsen sim --case {}", path.display());
     outln!("replay: {replay}");
@@ -524,7 +419,7 @@ fn replay_command(case: &Case, args: &SimArgs) -> String {
         command += &format!(" --workload {}", case.workload);
     }
     let joined = |words: Vec<String>| words.join(",");
-    if let Some(bug) = &case.planted {
+    if let Some(bug) = &case.bug {
         // The injected bug determines the mode and the remaining options.
         return command + &format!(" --plant {bug}");
     }

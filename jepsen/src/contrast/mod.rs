@@ -30,8 +30,8 @@ use crate::{
     report::Exit,
     sim::{
         Kind,
+        case::simulate,
         plan::{Limits, Plan, PlanConstraints},
-        run::simulate,
     },
     workload::Workload,
 };
@@ -103,7 +103,7 @@ impl Setting {
         let side = |mode| {
             let plan = self.plan(mode);
             let suite = self.workload.suite();
-            let record = simulate(&plan, &suite, None, None);
+            let record = simulate(&plan, self.workload);
             Side::from_simulation(&suite, mode, &record)
         };
         let strong = side(Mode::Strong);

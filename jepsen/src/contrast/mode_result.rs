@@ -28,7 +28,8 @@ use crate::{
         Host, OpOutcome,
         client::history::{CLIENT_ID_BASE, Entry, typed},
         plan::{Plan, RoutingPolicy},
-        run::{RunRecord, check_guarantees},
+        run::RunRecord,
+        scenarios::eventual::check_guarantees,
     },
     trial,
 };
@@ -96,7 +97,10 @@ impl Side {
         let operations = typed(&record.entries);
         let promises = match &record.violation {
             Some(violation) => Err(violation.to_string()),
-            None => check_guarantees(suite, mode, record, &operations),
+            // The verdict on linearizability covers strong mode.
+            None if mode == Mode::Strong => Ok(()),
+            None => check_guarantees(suite, &record.entries, &record.final_state, &mut Vec::new())
+                .map_err(|(guarantee, message)| format!("{guarantee}: {message}")),
         };
 
         let visibility = Visibility::new(&operations, &record.order);

@@ -9,7 +9,7 @@
 
 mod op;
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use rand::rngs::SmallRng;
 use sixbells::{StateMachine, Time};
@@ -17,7 +17,6 @@ use sixbells::{StateMachine, Time};
 pub(crate) use sixbells_test::generator::*;
 
 pub use self::op::{Op, OpResult};
-use crate::checker::replay::Typed;
 
 /// Generates the operations of one client.
 pub trait Generator<S: StateMachine>: Send {
@@ -47,14 +46,6 @@ pub type MakeGenerator<S> = Arc<dyn Fn() -> Box<dyn Generator<S>> + Send + Sync>
 /// A condition that must hold for the state machine after every command.
 pub type Invariant<S> = Arc<dyn Fn(&S) -> Result<(), String> + Send + Sync>;
 
-/// A check of session guarantees, such as read-your-writes.
-///
-/// Takes the operations, their final order, and the process IDs of the clients that used an
-/// [`EventualSession`](sixbells::EventualSession). Returns the number of reads checked and a
-/// description of the violation, if any.
-pub type SessionCheck<S> =
-    Arc<dyn Fn(&[Typed<S>], &[u64], &BTreeSet<u64>) -> (u64, Option<String>) + Send + Sync>;
-
 /// The client operations and invariants of a test.
 pub struct Suite<S: StateMachine> {
     /// Commands that run before the first fault, in order.
@@ -65,8 +56,6 @@ pub struct Suite<S: StateMachine> {
     pub invariants: Vec<(String, Invariant<S>)>,
     /// Final reads, which run after the faults have healed and the clients have stopped.
     pub final_reads: Vec<S::Query>,
-    /// Checks the guarantees of [`EventualSession`](sixbells::EventualSession) in eventual mode.
-    pub guarantees: Option<SessionCheck<S>>,
     /// Whether the state machine is an application's. It may then contain hash maps, so states are
     /// compared by content, and it is checked for the usual mistakes. Otherwise states are compared
     /// byte for byte, which also covers the library's part of a snapshot.
@@ -80,7 +69,6 @@ impl<S: StateMachine> Clone for Suite<S> {
             generator: self.generator.clone(),
             invariants: self.invariants.clone(),
             final_reads: self.final_reads.clone(),
-            guarantees: self.guarantees.clone(),
             is_user_machine: self.is_user_machine,
         }
     }

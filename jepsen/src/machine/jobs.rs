@@ -92,7 +92,6 @@ impl Jobs {
             generator: Arc::new(move || Box::new(next)),
             invariants: Vec::new(),
             final_reads: Query::all().collect(),
-            guarantees: None,
             is_user_machine: false,
         }
     }

@@ -42,6 +42,8 @@ pub mod bug;
 #[doc(hidden)]
 pub mod campaign;
 #[doc(hidden)]
+pub mod case;
+#[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
 pub mod run;
@@ -56,16 +58,9 @@ pub(crate) mod invariants;
 pub(crate) mod nemesis;
 mod random;
 pub(crate) mod scenarios;
+pub(crate) mod seeds;
 mod summary;
-mod workload;
-
-#[doc(inline)]
-pub use self::{
-    plan::fault::{Fault, Kind},
-    test::Test,
-};
-#[doc(inline)]
-pub use crate::generator::{Generator, Op, OpResult};
+pub(crate) mod workload;
 
 #[doc(hidden)]
 pub use self::{
@@ -80,3 +75,10 @@ pub(crate) use self::{
     plan::Plan,
     world::observation::{LoggedEntry, Observation, OpOutcome, Replica},
 };
+#[doc(inline)]
+pub use self::{
+    plan::fault::{Fault, Kind},
+    test::Test,
+};
+#[doc(inline)]
+pub use crate::generator::{Generator, Op, OpResult};

@@ -11,7 +11,7 @@ use super::{
     random::{Random, names::method_of, quick::Coverage},
     run::RunRecord,
 };
-use crate::{checker::replay::ApplyTimeline, generator::Op};
+use crate::generator::Op;
 
 /// A condition on a command's response and on the state after that command.
 pub(super) type Condition<S> =
@@ -57,13 +57,9 @@ impl Summary {
     }
 
     /// Adds the operations, timer ticks and faults of a run.
-    pub(super) fn add_run<S: StateMachine>(
-        &mut self,
-        run: &RunRecord<S>,
-        timeline: &ApplyTimeline,
-    ) {
+    pub(super) fn add_run<S: StateMachine>(&mut self, run: &RunRecord<S>) {
         self.seeds += 1;
-        self.ticks += timeline.tick_count();
+        self.ticks += run.contexts.tick_count();
         for entry in &run.entries {
             if entry.end() != OpOutcome::Fail {
                 *self.calls.entry(method_of(&entry.op)).or_default() += 1;
@@ -76,7 +72,7 @@ impl Summary {
             }
         }
         for kind in Kind::ALL {
-            if let Some(count) = run.stats.reached.get(kind.reached()) {
+            if let Some(count) = run.stats.reached.get(kind.coverage_point()) {
                 *self.faults.entry(kind.name()).or_default() += count;
             }
         }
@@ -88,7 +84,6 @@ impl Summary {
         &mut self,
         conditions: &BTreeMap<String, Condition<S>>,
         run: &RunRecord<S>,
-        timeline: &ApplyTimeline,
     ) {
         if conditions.is_empty() && self.has_set_timer {
             return;
@@ -99,7 +94,7 @@ impl Summary {
         self.has_set_timer |= state.due().is_some();
         for (position, number) in run.order.iter().enumerate() {
             let Some(Op::Write(command)) = ops.get(number) else { continue };
-            let response = timeline.apply(position, &mut state, command.clone());
+            let response = run.contexts.apply(position, &mut state, command.clone());
             self.has_set_timer |= state.due().is_some();
             for (name, holds) in conditions {
                 if holds(&state, &response) {

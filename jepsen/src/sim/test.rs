@@ -113,17 +113,16 @@ use rand::rngs::SmallRng;
 use sixbells::StateMachine;
 
 use super::{
-    campaign::seeds,
-    cluster::upgrade::OldVersion,
+    cluster::{BootstrapOptions, upgrade::OldVersion},
     plan::{Fault, FaultTarget, Kind, PartitionShape, Plan, PlanConstraints, Step, shrink::shrink},
     random::Options,
-    run::{
-        RunResult,
-        phases::ExtraSteps,
-        run_inspected,
+    run::{RunOptions, RunResult, TraceLog, run_and_check},
+    scenarios::{
+        Scenario,
+        rolling_upgrade::check_upgrade,
         upgrade_under_load::{LoadAfterUpgrade, schedule_upgrades},
     },
-    scenarios::rolling_upgrade::check_upgrade,
+    seeds,
     summary::{Condition, Summary},
 };
 use crate::{
@@ -176,12 +175,12 @@ impl<S: StateMachine> Test<S> {
             generator: Arc::new(move || Box::new(generator())),
             invariants: Vec::new(),
             final_reads: Vec::new(),
-            guarantees: None,
             is_user_machine: true,
         };
         let mut constraints = PlanConstraints::default();
         // These faults are slow, and test only the library rather than the user's state machine.
-        constraints.faults.retain(|kind| ![Kind::Order, Kind::RareBranches].contains(kind));
+        let skipped = [Kind::RareBranches, Kind::Bandwidth, Kind::SlowApply, Kind::SlowQuery];
+        constraints.faults.retain(|kind| !skipped.contains(kind));
         Self {
             suite,
             constraints,
@@ -330,18 +329,17 @@ impl<S: StateMachine> Test<S> {
     }
 
     /// Runs one plan, and adds it to `summary` if it passes.
-    fn run(
-        &self,
-        plan: &Plan,
-        summary: &Mutex<Summary>,
-        trace: Option<Box<dyn FnMut(String)>>,
-    ) -> RunResult {
-        let load = LoadAfterUpgrade { plan, suite: &self.suite };
-        let steps = self.old_version.is_some().then_some(&load as &dyn ExtraSteps<S>);
-        run_inspected(self.old_version, steps, plan, &self.suite, None, trace, &|run, timeline| {
+    fn run(&self, plan: &Plan, summary: &Mutex<Summary>, log: Option<TraceLog>) -> RunResult {
+        let old_version = self.old_version;
+        let scenarios: &[&dyn Scenario<S>] =
+            if old_version.is_some() { &[&LoadAfterUpgrade] } else { &[] };
+        let bootstrap = BootstrapOptions { old_version, ..BootstrapOptions::strong() };
+        let options = RunOptions { bootstrap, scenarios, bug: None, log };
+
+        run_and_check(plan, &self.suite, options, &|run| {
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
-            summary.add_run(run, timeline);
-            summary.add_conditions(&self.sometimes, run, timeline);
+            summary.add_run(run);
+            summary.add_conditions(&self.sometimes, run);
         })
     }
 
@@ -403,7 +401,7 @@ impl<S: StateMachine> Test<S> {
         };
         let requested = faults.iter().filter(|_| self.constraints.uses_all_faults).filter(can_fire);
         let never_fired: Vec<_> =
-            requested.filter(|kind| !fired.contains(kind.reached())).collect();
+            requested.filter(|kind| !fired.contains(kind.coverage_point())).collect();
         assert!(
             never_fired.is_empty(),
             "requested faults never fired in any seed: {never_fired:?}; run more seeds, or check that \
@@ -518,7 +516,7 @@ fn create_artifact(path: &Path) -> io::Result<fs::File> {
 
 /// Returns a trace sink that writes to `file`. Write errors are ignored, so they cannot fail a
 /// test.
-fn trace_writer(file: fs::File) -> Box<dyn FnMut(String)> {
+fn trace_writer(file: fs::File) -> TraceLog {
     let mut file = BufWriter::new(file);
     Box::new(move |line| drop(writeln!(file, "{line}")))
 }

@@ -17,20 +17,19 @@
 
 mod request_traces;
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use sixbells::runtime::TokioRuntime;
-use sixbells::{Client, Mode, trace::Trace};
-use sixbells_checker::faults::{self, FaultInterval};
-use sixbells_checker::nodes;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use sixbells::{Client, Mode, runtime::TokioRuntime, trace::Trace};
+use sixbells_checker::{
+    faults::{self, FaultInterval},
+    nodes,
+};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use crate::{
     checker::{

@@ -4,19 +4,12 @@
 //! that each read identifies the write that it observed. Results are checked against the
 //! [`Workbench`] itself and the suite's invariants.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use rand::{RngExt, rngs::SmallRng};
 
 use super::{Workload, transactions::TransactionGenerator};
 use crate::{
-    checker::{
-        eventual::{SessionViolation, Visibility, guarantees},
-        replay::{Typed, debug_truncated},
-    },
     generator::{Generator, Op, OpResult, Suite},
     machine::{Answer, Command, Query, Response, Workbench, bank},
 };
@@ -55,29 +48,8 @@ fn suite<G: Generator<Workbench> + Default + 'static>() -> Suite<Workbench> {
         generator: Arc::new(|| Box::new(G::default())),
         invariants: Vec::new(),
         final_reads: Vec::new(),
-        guarantees: Some(Arc::new(check_session_guarantees)),
         is_user_machine: false,
     }
-}
-
-/// Checks the session guarantees of the processes that use a session token.
-fn check_session_guarantees(
-    operations: &[Typed<Workbench>],
-    order: &[u64],
-    session_processes: &BTreeSet<u64>,
-) -> (u64, Option<String>) {
-    let visibility = Visibility::new(operations, order);
-    let result =
-        guarantees(&visibility, |operation| session_processes.contains(&operation.process));
-    let violation = result.lapses.first().map(|SessionViolation { read, write, own }| {
-        let whose = if *own { "its own write" } else { "a write that it had already observed" };
-        format!(
-            "despite using a session token, {} missed {whose}: {}",
-            debug_truncated(&operations[*read]),
-            debug_truncated(&operations[*write])
-        )
-    });
-    (result.judged as u64, violation)
 }
 
 const KEYS: i64 = 3;

@@ -8,8 +8,8 @@ use sixbells_jepsen::{
     contrast::{Finding, Setting, Side},
     sim::{
         Kind,
+        case::simulate,
         plan::{Plan, RoutingPolicy},
-        run::simulate,
     },
     workload::Workload,
 };
@@ -213,7 +213,7 @@ fn set_up_is_excluded_and_session_clients_are_recognized() {
     let plan = setting.plan(Mode::Eventual);
     let suite = setting.workload.suite();
 
-    let record = simulate(&plan, &suite, None, None);
+    let record = simulate(&plan, setting.workload);
     let side = Side::from_simulation(&suite, plan.mode, &record);
 
     assert!(record.entries.iter().any(|entry| entry.routing == RoutingPolicy::Session));

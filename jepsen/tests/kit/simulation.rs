@@ -1,33 +1,37 @@
 //! End-to-end tests of the simulator: runs are deterministic, injected bugs are caught, and the
 //! `Test` API explains the bugs that it finds in a user's state machine.
 
-use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use std::{env, fs, thread};
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{At, Mode, StateMachine, Time};
-use sixbells_jepsen::rand::RngExt;
-use sixbells_jepsen::sim::bug::catalogue;
-use sixbells_jepsen::sim::campaign::{Campaign, Case, extended_case::ExtendedCase};
-use sixbells_jepsen::sim::plan::{PlanConstraints, slow::SlowKind};
-use sixbells_jepsen::sim::{Kind, Op, Test};
+use sixbells_jepsen::{
+    rand::RngExt,
+    sim::{Kind, Op, Test, bug::BugSpec, campaign::Campaign, case::Case},
+};
 
 /// A campaign of short runs. In debug builds, openraft validates its state at every step, so even
 /// these take about half a second each.
 fn campaign() -> Campaign {
-    let constraints =
-        PlanConstraints { active: Duration::from_secs(2), ..PlanConstraints::default() };
-    Campaign { constraints, ..Campaign::default() }
+    let mut campaign = Campaign::new(Mode::Strong);
+    campaign.constraints.active = Duration::from_secs(2);
+    campaign
 }
 
 fn trace_hash(seed: u64) -> u64 {
-    let outcome = campaign().extended_case(seed, SlowKind::supported(Mode::Strong)).run(None);
+    let outcome = campaign().case(seed).run(None);
     let violation = outcome.violation.map(|violation| violation.to_string());
     assert_eq!(violation, None, "seed {seed}");
     let exemption = "exempt: snapshot bytes were not compared";
@@ -131,19 +135,16 @@ fn bug_that_too_few_seeds_catch_fails_the_search() {
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn failure_replays_and_shrinks() {
-    let planted = catalogue().find(|planted| planted.name == "nondeterministic-apply");
-    let campaign = Campaign { planted, ..Campaign::default() };
-    let (Case { plan, .. }, outcome) =
-        campaign.sweep(0..10, 2, |_| {}).failed.expect("the bug should be caught");
+    let mut campaign = Campaign::new(Mode::Strong);
+    campaign.bug = BugSpec::named("nondeterministic-apply");
+    let (case, outcome) = campaign.sweep(0..10, 2).failed.expect("the bug should be caught");
     let violation = outcome.violation.unwrap();
-    let case = campaign.extended_case(plan.seed, &[]);
     assert_eq!(case.run(None).violation.as_ref(), Some(&violation));
 
     let written = serde_json::to_vec(&case.shrink(violation.oracle, 60)).unwrap();
     let shrunk: Case = serde_json::from_slice(&written).unwrap();
-    assert!(shrunk.plan.steps.len() <= plan.steps.len() && shrunk.plan.clients == 1);
-    let read = ExtendedCase::from_json(&written).unwrap();
-    let replayed = read.run(None).violation.expect("the shrunk case should still fail");
+    assert!(shrunk.plan.steps.len() <= case.plan.steps.len() && shrunk.plan.clients == 1);
+    let replayed = shrunk.run(None).violation.expect("the shrunk case should still fail");
     assert_eq!(replayed.oracle, violation.oracle);
 }
 
@@ -158,7 +159,7 @@ fn public_methods(type_name: &str, path: &str) -> Vec<String> {
 }
 
 /// The simulator cannot find a bug in a method that it never calls. For a new method, extend
-/// `sim/plan/habits.rs`.
+/// `sim/scenarios/callers/habits.rs`.
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn simulator_calls_every_public_request_method() {
@@ -177,15 +178,12 @@ fn simulator_calls_every_public_request_method() {
     uncalled.retain(|method| !coverage.split_whitespace().any(|point| point == method));
 
     for (seed, mode) in (0..100).zip([Mode::Strong, Mode::Eventual].into_iter().cycle()) {
-        let constraints = PlanConstraints {
-            nodes: vec![3],
-            clients: 1,
-            active: Duration::from_secs(5),
-            faults: Vec::new(),
-            ..PlanConstraints::of(mode)
-        };
-        let campaign = Campaign { constraints, ..Campaign::default() };
-        let outcome = campaign.extended_case(seed, &[SlowKind::Bandwidth]).run(None);
+        let mut campaign = Campaign::new(mode);
+        campaign.constraints.nodes = vec![3];
+        campaign.constraints.clients = 1;
+        campaign.constraints.active = Duration::from_secs(5);
+        campaign.constraints.faults.clear();
+        let outcome = campaign.case(seed).run(None);
         assert_eq!(outcome.violation, None, "seed {seed}");
 
         uncalled.retain(|method| !outcome.stats.reached.contains_key(method.as_str()));
@@ -199,21 +197,10 @@ fn simulator_calls_every_public_request_method() {
 /// A sweep must report a requested fault that never fired. Here, the only node cannot be removed.
 #[test]
 fn fault_that_never_fires_is_a_coverage_gap() {
-    let constraints = PlanConstraints {
-        nodes: vec![1],
-        faults: vec![Kind::Remove],
-        uses_all_faults: true,
-        active: Duration::from_secs(4),
-        ..PlanConstraints::default()
-    };
-    let campaign = Campaign { constraints, ..Campaign::default() };
-    let sweep = campaign.sweep(0..3, 1, |_| {});
-    assert!(sweep.failed.is_none());
-    assert_eq!(
-        sweep.gaps(&campaign.constraints.faults),
-        ["remove never fired, although 3 plans included it"]
-    );
-    assert!(sweep.table().contains("fault: remove"));
+    let (code, output) = sim(&["--seeds=3", "--nodes=1", "--nemesis=remove", "--time-limit=4"]);
+    assert_eq!(code, Some(255), "{output}");
+    assert!(output.contains("gap: remove never fired, although 3 plans included it"), "{output}");
+    assert!(output.contains("fault: remove"), "{output}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use sixbells::why::Cause;
 
 use crate::sim::{
     diagnosis::{self, DiagnosisCase, DiagnosisVerdict},
-    plan::SlowMember,
+    scenarios::slow_member::SlowMember,
 };
 
 /// Extends the exhaustive [`DiagnosisCase`] with the slow-member cases.
@@ -19,7 +19,7 @@ pub(super) enum AnyCase {
 impl AnyCase {
     /// Returns all cases that can be simulated. Seeds index into this list.
     pub(super) fn simulated() -> Vec<Self> {
-        let slow = SlowMember::SUPPORTED.iter().copied().map(Self::Slow);
+        let slow = SlowMember::ALL.map(Self::Slow);
         DiagnosisCase::ALL.into_iter().map(Self::Basic).chain(slow).collect()
     }
 

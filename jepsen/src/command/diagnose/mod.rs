@@ -20,8 +20,8 @@ use crate::{
     outln,
     report::Exit,
     sim::{
-        campaign::seeds,
         diagnosis::{DiagnosisCase, DiagnosisVerdict},
+        seeds,
     },
 };
 

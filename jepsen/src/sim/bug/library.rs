@@ -1,17 +1,31 @@
 //! The catalogue of library bugs, which is available with the `plant` feature.
 //!
 //! There is one table per mode. Each row has the name, the bug, the seed budget, the cluster sizes,
-//! the fault kinds, a function that tunes each plan to expose the bug, and a description. The bugs
-//! themselves are documented in [`sixbells::plant`].
+//! the fault kinds, a function that tunes each plan to expose the bug, a description, and any
+//! functions that add scenarios. The bugs themselves are documented in [`sixbells::plant`].
 
 use std::time::Duration;
 
 use sixbells::plant::Bug as Lib;
 
 use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs, step};
-use crate::sim::plan::{
-    Fault, FaultTarget, OperatorAction, PartitionShape,
-    trigger::{Trigger, TriggeredFault},
+use crate::{
+    sim::{
+        case::Case,
+        plan::{Fault, FaultTarget, PartitionShape},
+        scenarios::{
+            operator_fuzz::{
+                OperatorActions,
+                action::{OperatorAction, Pace},
+            },
+            panics::Panics,
+            registry::{AnyScenario, ScenarioKind},
+            slow_member::{self, SlowMember},
+            triggered_fault::{Trigger, TriggeredFault},
+        },
+        world::panics::PanicPlan,
+    },
+    workload::Workload,
 };
 
 fn unchanged(_plan: &mut Plan) {}
@@ -32,15 +46,14 @@ fn short_safety_phase(plan: &mut Plan) {
 
 /// Ends the run with a fixed sequence of admin operations, which only about one random seed in
 /// fifty would generate.
-fn set_operator_actions(plan: &mut Plan, actions: &[OperatorAction]) {
-    short_safety_phase(plan);
-    plan.after_healing =
-        actions.iter().map(|action| Fault::Order { order: *action, hurry: false }).collect();
+fn set_operator_actions(case: &mut Case, actions: &[OperatorAction]) {
+    let actions = actions.iter().map(|action| (*action, Pace::Careful));
+    case.set(AnyScenario::OperatorActions(OperatorActions(actions.collect())));
 }
 
-fn restore_after_clock_skew(plan: &mut Plan) {
+fn restore_after_clock_skew(case: &mut Case) {
     set_operator_actions(
-        plan,
+        case,
         &[
             OperatorAction::Backup,
             OperatorAction::DatesAhead,
@@ -50,37 +63,37 @@ fn restore_after_clock_skew(plan: &mut Plan) {
     );
 }
 
-fn restore_beside_added_member(plan: &mut Plan) {
+fn restore_beside_added_member(case: &mut Case) {
     set_operator_actions(
-        plan,
+        case,
         &[OperatorAction::Add, OperatorAction::Backup, OperatorAction::Restore(0, true)],
     );
 }
 
-fn recover_while_partitioned(plan: &mut Plan) {
+fn recover_while_partitioned(case: &mut Case) {
     set_operator_actions(
-        plan,
+        case,
         &[OperatorAction::Cut(0), OperatorAction::Recover(0), OperatorAction::Add],
     );
 }
 
 /// The recovered node cannot call its former peers, so only they can detect the split brain.
-fn recover_without_name_resolution(plan: &mut Plan) {
-    let member = plan.seed;
-    set_operator_actions(plan, &[OperatorAction::Unresolve(member), OperatorAction::Recover(0)]);
+fn recover_without_name_resolution(case: &mut Case) {
+    let member = case.plan.seed;
+    set_operator_actions(case, &[OperatorAction::Unresolve(member), OperatorAction::Recover(0)]);
 }
 
-fn restore_twice(plan: &mut Plan) {
+fn restore_twice(case: &mut Case) {
     let restore = OperatorAction::Restore(0, false);
-    set_operator_actions(plan, &[OperatorAction::Backup, restore, restore]);
+    set_operator_actions(case, &[OperatorAction::Backup, restore, restore]);
 }
 
-fn add_learner(plan: &mut Plan) {
-    set_operator_actions(plan, &[OperatorAction::AddReader]);
+fn add_learner(case: &mut Case) {
+    set_operator_actions(case, &[OperatorAction::AddReader]);
 }
 
-fn concurrent_removals(plan: &mut Plan) {
-    set_operator_actions(plan, &[OperatorAction::RemoveTwo(0)]);
+fn concurrent_removals(case: &mut Case) {
+    set_operator_actions(case, &[OperatorAction::RemoveTwo(0)]);
 }
 
 /// Moves the leader and one follower. Lost messages can leave the other follower behind, so that it
@@ -88,7 +101,7 @@ fn concurrent_removals(plan: &mut Plan) {
 fn lagging_follower_stays(plan: &mut Plan) {
     short_safety_phase(plan);
     plan.links.loss = 0.05;
-    plan.after_healing = vec![Fault::MoveMost(FaultTarget::Follower(0))];
+    plan.ending = Some(Fault::MoveMost(FaultTarget::Follower(0)));
 }
 
 /// Repeatedly cuts the power of all hosts while slow fsyncs are in flight.
@@ -199,22 +212,35 @@ fn blackout_after_truncation(plan: &mut Plan) {
     plan.steps = (1_000..13_000).step_by(3_000).map(|at| step(at, 1_500, cut.clone())).collect();
 }
 
-/// Returns the second fault of each round of [`conflicting_snapshots`] or
-/// [`blackout_after_truncation`].
-pub(super) fn triggered_fault(bug: Lib) -> Option<TriggeredFault> {
-    match bug {
-        Lib::CutBeforeKept => Some(TriggeredFault {
-            trigger: Trigger::Election,
-            lasting: Duration::from_millis(1_100),
-            fault: Fault::Partition(PartitionShape::Alone(FaultTarget::Leader)),
-        }),
-        Lib::TruncateForgets => Some(TriggeredFault {
-            trigger: Trigger::Truncation,
-            lasting: Duration::from_millis(200),
-            fault: Fault::Blackout,
-        }),
-        _ => None,
-    }
+/// Adds the second fault to each round of [`conflicting_snapshots`].
+fn isolate_each_new_leader(case: &mut Case) {
+    case.set(AnyScenario::TriggeredFault(TriggeredFault {
+        trigger: Trigger::Election,
+        lasting: Duration::from_millis(1_100),
+        fault: Fault::Partition(PartitionShape::Alone(FaultTarget::Leader)),
+    }));
+}
+
+/// Adds the second fault to each round of [`blackout_after_truncation`].
+fn cut_power_after_each_truncation(case: &mut Case) {
+    case.set(AnyScenario::TriggeredFault(TriggeredFault {
+        trigger: Trigger::Truncation,
+        lasting: Duration::from_millis(200),
+        fault: Fault::Blackout,
+    }));
+}
+
+fn use_tables(case: &mut Case) {
+    case.workload = Workload::Table;
+}
+
+fn set_slow_member(case: &mut Case, member: SlowMember) {
+    slow_member::tune(&mut case.plan);
+    case.set(AnyScenario::SlowMember(member));
+}
+
+fn let_commands_panic(case: &mut Case) {
+    case.set(AnyScenario::Panics(Panics(PanicPlan::for_seed(case.plan.seed))));
 }
 
 /// Alternately removes the leader and adds a voter, with 10% message loss.
@@ -243,14 +269,18 @@ bugs! { STRONG Strong:
         "the directory is not fsynced after a WAL segment is created";
     "truncation-not-durable" Bug::Library(Lib::TruncateForgets), 40, &[3, 5],
         &[Kind::Partition, Kind::Blackout], blackout_after_truncation,
-        "truncated log entries reappear after a restart";
+        "truncated log entries reappear after a restart",
+        cut_power_after_each_truncation;
     "save-ahead-of-log" Bug::Library(Lib::SaveAheadOfLog), 60, &[3], CRASHES, save_every_entry,
-        "the saved state includes entries that are not yet durable in the log";
+        "the saved state includes entries that are not yet durable in the log",
+        use_tables;
     "save-unsynced" Bug::Library(Lib::SaveUnsynced), 40, &[3], CRASHES, many_snapshots,
-        "the log is purged before the saved state is durable";
+        "the log is purged before the saved state is durable",
+        use_tables;
     "tables-too-old" Bug::Library(Lib::TablesTooOld), 60, &[3, 5], &[Kind::Partition, Kind::Pause, Kind::Kill],
         many_snapshots,
-        "a restarted node uses outdated tables with a newer log";
+        "a restarted node uses outdated tables with a newer log",
+        use_tables;
     "vote-forgotten" Bug::Library(Lib::VoteForgotten), 40, &[3], CRASHES, unchanged,
         "a node forgets its vote when it restarts";
     "ack-before-quorum" Bug::Library(Lib::AckBeforeQuorum), 40, &[3, 5],
@@ -304,7 +334,8 @@ bugs! { STRONG Strong:
         "the log is purged before the snapshot is durable";
     "truncate-before-snapshot" Bug::Library(Lib::CutBeforeKept), 200, &[3],
         &[Kind::Blackout, Kind::Partition], conflicting_snapshots,
-        "a conflicting log is truncated before the received snapshot is durable";
+        "a conflicting log is truncated before the received snapshot is durable",
+        isolate_each_new_leader;
     "snapshot-without-last-entry" Bug::Library(Lib::SnapshotWithoutLastEntry), 40, &[3],
         &[Kind::Kill, Kind::Partition, Kind::Snapshots], many_snapshots_and_retries,
         "a snapshot claims to cover an entry that it does not include";
@@ -353,52 +384,67 @@ bugs! { STRONG Strong:
         "both sides of a split brain keep acknowledging writes";
     "refused-peer-counted-lost" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::SplitBrain], unchanged,
         "forced recovery treats peers that reject connections as lost";
-    "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[Kind::Order], restore_beside_added_member,
-        "a forced recovery is offered and accepted beside a restored cluster";
+    "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[], short_safety_phase,
+        "a forced recovery is offered and accepted beside a restored cluster",
+        restore_beside_added_member;
     "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::SplitBrain], unchanged,
         "a member obeys a removal notice from a different cluster";
     "wiped-node-serves-alone" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
         "a node that lost its disk serves as a new single-node cluster";
     "movers-apart" Bug::Library(Lib::MoversApart), 100, &[3], &[Kind::MoveMost], lagging_follower_stays,
         "members that change address at the same time do not rediscover each other";
-    "fork-not-notified" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], recover_without_name_resolution,
-        "a live cluster does not notify a cluster that was force-recovered from it";
-    "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recover_while_partitioned,
-        "a follower detects a split brain, but does not notify its leader";
-    "expected-once" Bug::Library(Lib::ExpectedOnce), 40, &[5], &[Kind::Order], concurrent_removals,
-        "two membership changes that are conditional on the same membership both succeed";
-    "reader-unnoted" Bug::Library(Lib::ReaderUnnoted), 10, &[3], &[Kind::Order], add_learner,
-        "a learner is indistinguishable from a voter whose addition was interrupted";
-    "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Order], short_safety_phase,
-        "an empty cluster keeps serving after a member with the data contacts it";
-    "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], short_safety_phase,
-        "writes from a client behind a load balancer are not forwarded to the leader";
-    "restore-reuses-indexes" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], restore_twice,
-        "two restores of the same backup reuse log indexes";
-    "restore-lowers-token" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Order], restore_after_clock_skew,
-        "fencing tokens decrease after a restore";
-    "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[Kind::Order], short_safety_phase,
-        "a watch keeps waiting for a position from a previous cluster";
-    "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Order], short_safety_phase,
-        "a rolling restart loses the latest change feed entries";
+    "fork-not-notified" Bug::Library(Lib::RivalUntold), 100, &[3], &[], short_safety_phase,
+        "a live cluster does not notify a cluster that was force-recovered from it",
+        recover_without_name_resolution;
+    "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[], short_safety_phase,
+        "a follower detects a split brain, but does not notify its leader",
+        recover_while_partitioned;
+    "expected-once" Bug::Library(Lib::ExpectedOnce), 40, &[5], &[], short_safety_phase,
+        "two membership changes that are conditional on the same membership both succeed",
+        concurrent_removals;
+    "reader-unnoted" Bug::Library(Lib::ReaderUnnoted), 10, &[3], &[], short_safety_phase,
+        "a learner is indistinguishable from a voter whose addition was interrupted",
+        add_learner;
+    "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[], short_safety_phase,
+        "an empty cluster keeps serving after a member with the data contacts it",
+        |case| case.add(ScenarioKind::OperatorActions);
+    "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[], short_safety_phase,
+        "writes from a client behind a load balancer are not forwarded to the leader",
+        |case| case.add(ScenarioKind::OperatorActions);
+    "restore-reuses-indexes" Bug::Library(Lib::SameIndex), 100, &[3], &[], short_safety_phase,
+        "two restores of the same backup reuse log indexes",
+        restore_twice;
+    "restore-lowers-token" Bug::Library(Lib::TokenFalls), 10, &[3], &[], short_safety_phase,
+        "fencing tokens decrease after a restore",
+        restore_after_clock_skew;
+    "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[], short_safety_phase,
+        "a watch keeps waiting for a position from a previous cluster",
+        |case| case.add(ScenarioKind::OperatorActions);
+    "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[], short_safety_phase,
+        "a rolling restart loses the latest change feed entries",
+        |case| case.add(ScenarioKind::OperatorActions);
     "join-by-request-id" Bug::Library(Lib::JoinByRequestId), 20, &[3], &[Kind::SlowDisk, Kind::SlowLinks], unchanged,
-        "a write receives the response of a timed-out write in the same trace";
+        "a write receives the response of a timed-out write in the same trace",
+        |case| case.add(ScenarioKind::Habits);
     "refused-batch-logged" Bug::Library(Lib::RefusedBatchLogged), 60, &[3], &[], short_safety_phase,
-        "a batch is refused because one command panics, but its other commands take effect";
+        "a batch is refused because one command panics, but its other commands take effect",
+        |case| case.add(ScenarioKind::Habits),
+        let_commands_panic;
     "fixed-append-size" Bug::Library(Lib::FixedAppendSize), 10, &[3], &[], short_safety_phase,
-        "replication batches and their timeouts do not adapt to a slow link";
+        "replication batches and their timeouts do not adapt to a slow link",
+        |case| set_slow_member(case, SlowMember::LowBandwidth);
     "ignore-apply-backlog" Bug::Library(Lib::IgnoreApplyBacklog), 10, &[3], &[], short_safety_phase,
-        "a member with a long apply backlog becomes the leader and keeps the leadership";
+        "a member with a long apply backlog becomes the leader and keeps the leadership",
+        |case| set_slow_member(case, SlowMember::SlowFollower);
     "no-stalled-handover" Bug::Library(Lib::NoStalledHandover), 10, &[3], &[], short_safety_phase,
-        "a leader whose `apply` is blocked keeps the leadership";
-}
-
-// The nodes are replicas, and meet the same volume faults as in `sim --replicas`.
-bugs! { REPLICAS Strong:
+        "a leader whose `apply` is blocked keeps the leadership",
+        |case| set_slow_member(case, SlowMember::BlockedLeader);
     "replica-keeps-id" Bug::Library(Lib::WipedVotes), 60, &[3], &[Kind::Kill], unchanged,
-        "an empty replica votes under its old ID";
+        "an empty replica votes under its old ID",
+        |case| case.add(ScenarioKind::Volumes);
     "disk-trusted-by-age" Bug::Library(Lib::DiskTrustedByAge), 60, &[3], &[], short_safety_phase,
-        "a rollout with a wrong data path resumes after the heal interval";
+        "a rollout with a wrong data path resumes after the heal interval",
+        |case| case.add(ScenarioKind::Volumes);
 }
 
 bugs! { EVENTUAL Eventual:
@@ -412,12 +458,15 @@ bugs! { EVENTUAL Eventual:
         "operations become final while earlier operations can still arrive";
     "delay-for-clock" Bug::Library(Lib::DelayForClock), 40, &[3], &[Kind::Pause, Kind::SlowLinks],
         high_load, "network latency is mistaken for clock skew";
-    "counted-incarnation" Bug::Library(Lib::CountedIncarnation), 10, &[3], &[Kind::OlderDisk], high_load,
-        "a node whose disk was rolled back reuses operation IDs";
-    "copy-unnoticed" Bug::Library(Lib::CopyUnnoticed), 10, &[3], &[Kind::CopiedDisk], high_load,
-        "a duplicate node on a cloned disk goes undetected";
-    "other-disk-accepted" Bug::Library(Lib::OtherDiskAccepted), 10, &[3], &[Kind::ReturningDisk], high_load,
-        "a member rejoins under its ID on an empty disk";
+    "counted-incarnation" Bug::Library(Lib::CountedIncarnation), 10, &[3], &[], high_load,
+        "a node whose disk was rolled back reuses operation IDs",
+        |case| case.add(ScenarioKind::OlderDisk);
+    "copy-unnoticed" Bug::Library(Lib::CopyUnnoticed), 10, &[3], &[], high_load,
+        "a duplicate node on a cloned disk goes undetected",
+        |case| case.add(ScenarioKind::CopiedDisk);
+    "other-disk-accepted" Bug::Library(Lib::OtherDiskAccepted), 10, &[3], &[], high_load,
+        "a member rejoins under its ID on an empty disk",
+        |case| case.add(ScenarioKind::ReturningDisk);
     "clock-trusted" Bug::Library(Lib::ClockTrusted), 10, &[3], &[Kind::WrongDate], high_load,
         "one fast wall clock advances the timestamps of all nodes";
     "finality-forgotten" Bug::Library(Lib::FinalityForgotten), 40, &[3],
@@ -426,30 +475,36 @@ bugs! { EVENTUAL Eventual:
     "restart-drops-notices" Bug::Library(Lib::AnswersForgotten), 40, &[3],
         &[Kind::Partition, Kind::Kill], high_load,
         "responses sent before a restart are revoked without a notice";
-    "leaves-at-once" Bug::Library(Lib::LeavesAtOnce), 40, &[3], &[Kind::OlderDisk], high_load,
-        "a node shuts down before its latest writes reach a peer";
+    "leaves-at-once" Bug::Library(Lib::LeavesAtOnce), 40, &[3], &[], high_load,
+        "a node shuts down before its latest writes reach a peer",
+        |case| case.add(ScenarioKind::OlderDisk);
     "token-ignored" Bug::Library(Lib::TokenIgnored), 40, &[3],
         &[Kind::Partition, Kind::SlowLinks], high_load,
         "a node ignores session tokens";
     "retry-applied" Bug::Library(Lib::NoDedup), 40, &[3],
         &[Kind::Duplicates, Kind::Loss, Kind::Resets], high_load,
         "retries are not deduplicated, on the same node or across nodes";
-    "minority-removes-members" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[Kind::RemoveBoth], high_load,
-        "a minority removes members during a partition";
-    "notices-not-inherited" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Close, Kind::Partition], high_load,
-        "no member takes over the revocation notices of a removed member";
+    "minority-removes-members" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[], high_load,
+        "a minority removes members during a partition",
+        |case| case.add(ScenarioKind::RemoveBoth);
+    "notices-not-inherited" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Partition], high_load,
+        "no member takes over the revocation notices of a removed member",
+        |case| case.add(ScenarioKind::Decommission);
     "duplicate-notice" Bug::Library(Lib::LetterTwice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], high_load,
         "a retried command produces two revocation notices";
-    "slow-clock-trusted" Bug::Library(Lib::SlowClockTrusted), 10, &[3], &[Kind::WrongStart], high_load,
-        "a node whose clock is behind wins every conflict";
-    "stamps-stay-ahead" Bug::Library(Lib::StampsStayAhead), 20, &[3], &[Kind::WrongStart], high_load,
-        "starting once with a wrong wall clock skews all later timestamps";
+    "slow-clock-trusted" Bug::Library(Lib::SlowClockTrusted), 10, &[3], &[], high_load,
+        "a node whose clock is behind wins every conflict",
+        |case| case.add(ScenarioKind::WrongStart);
+    "stamps-stay-ahead" Bug::Library(Lib::StampsStayAhead), 20, &[3], &[], high_load,
+        "starting once with a wrong wall clock skews all later timestamps",
+        |case| case.add(ScenarioKind::WrongStart);
     "strange-replica" Bug::NondeterministicApply, 10, &[3], &[Kind::Partition], high_load,
         "one replica applies a command differently from the others";
     "false-commuting" Bug::FalseCommuting, 10, &[3], &[Kind::Partition], high_load,
         "the state machine wrongly claims that its commands commute";
     "no-relay" Bug::Library(Lib::NoRelay), 10, &[3, 5], &[], short_safety_phase,
-        "a broken link stalls finality although the members are still connected";
+        "a broken link stalls finality although the members are still connected",
+        |case| case.add(ScenarioKind::PartialNetwork);
     "final-before-stored" Bug::Library(Lib::FinalBeforeStored), 10, &[2, 3],
         &[Kind::Refusal, Kind::SlowLinks], high_load,
         "a write becomes final before every member has stored it";

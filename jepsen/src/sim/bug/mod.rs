@@ -10,16 +10,21 @@ use std::time::Duration;
 
 use sixbells::Mode;
 
-use super::plan::{Fault, Kind, Plan, PlanConstraints, SlowMember, Step, trigger::TriggeredFault};
-pub use super::world::bug_kind::{Bug, LogBug};
-use crate::workload::Workload;
+use crate::{
+    sim::{
+        case::Case,
+        plan::{Fault, Kind, Plan, PlanConstraints, Step},
+        world::bug_kind::{Bug, LogBug},
+    },
+    workload::Workload,
+};
 
 macro_rules! bugs {
     ($list:ident $mode:ident: $($name:literal $bug:expr, $budget:literal, $nodes:expr, $faults:expr, $tune_plan:expr,
-        $about:literal;)*) => {
+        $about:literal $(, $tune_case:expr)*;)*) => {
         pub(crate) const $list: &[BugSpec] = &[$(BugSpec {
             name: $name, about: $about, bug: $bug, budget: $budget, faults: $faults, nodes: $nodes,
-            tune_plan: $tune_plan, mode: sixbells::Mode::$mode,
+            tune_plan: $tune_plan, tune_case: &[$($tune_case),*], mode: sixbells::Mode::$mode,
         }),*];
     };
 }
@@ -46,11 +51,13 @@ pub struct BugSpec {
     mode: Mode,
     /// Adjusts each generated plan to make the bug more likely to show.
     tune_plan: fn(&mut Plan),
+    /// Adds the scenarios, or selects the workload, that the bug needs.
+    tune_case: &'static [fn(&mut Case)],
 }
 
 impl BugSpec {
-    /// Generates the plan for `seed`, tuned to expose this bug.
-    pub fn plan(&self, seed: u64) -> Plan {
+    /// Generates the case for `seed`, tuned to expose this bug.
+    pub(crate) fn case(&self, seed: u64) -> Case {
         let constraints = PlanConstraints {
             nodes: self.nodes.to_vec(),
             faults: self.faults.to_vec(),
@@ -60,78 +67,13 @@ impl BugSpec {
         // A cancelled call has no result that could reveal the bug.
         let mut plan = Plan { cancels: false, ..Plan::draw(seed, &constraints) };
         (self.tune_plan)(&mut plan);
-        plan
-    }
 
-    /// Returns a workload that can expose this bug.
-    pub(crate) fn workload(&self) -> Workload {
-        #[cfg(feature = "plant")]
-        {
-            use sixbells::plant::Bug::{SaveAheadOfLog, SaveUnsynced, TablesTooOld};
-            if let Bug::Library(SaveAheadOfLog | SaveUnsynced | TablesTooOld) = self.bug {
-                return Workload::Table;
-            }
+        let mut case =
+            Case { bug: Some(self.name.to_owned()), ..Case::new(Workload::Register, plan) };
+        for tune in self.tune_case {
+            tune(&mut case);
         }
-        Workload::Register
-    }
-
-    /// Returns the slow-member scenario that exposes this bug, if it needs one.
-    pub(crate) fn slow_member(&self) -> Option<SlowMember> {
-        #[cfg(feature = "plant")]
-        {
-            use sixbells::plant::Bug::{FixedAppendSize, IgnoreApplyBacklog, NoStalledHandover};
-            match self.bug {
-                Bug::Library(FixedAppendSize) => return Some(SlowMember::LowBandwidth),
-                Bug::Library(IgnoreApplyBacklog) => return Some(SlowMember::SlowFollower),
-                Bug::Library(NoStalledHandover) => return Some(SlowMember::BlockedLeader),
-                _ => {}
-            }
-        }
-        None
-    }
-
-    /// Returns the fault that must follow each step of the plan, if this bug needs one.
-    pub(crate) fn triggered_fault(&self) -> Option<TriggeredFault> {
-        #[cfg(feature = "plant")]
-        if let Bug::Library(bug) = self.bug {
-            return library::triggered_fault(bug);
-        }
-        None
-    }
-
-    /// Returns whether only the partial-network scenario exposes this bug.
-    pub(crate) fn needs_partial_network(&self) -> bool {
-        #[cfg(feature = "plant")]
-        if let Bug::Library(sixbells::plant::Bug::NoRelay) = self.bug {
-            return true;
-        }
-        false
-    }
-
-    /// Returns whether only the habits of an application expose this bug.
-    pub(crate) fn needs_habits(&self) -> bool {
-        #[cfg(feature = "plant")]
-        if let Bug::Library(sixbells::plant::Bug::JoinByRequestId) = self.bug {
-            return true;
-        }
-        self.needs_panics()
-    }
-
-    /// Returns whether only commands that panic expose this bug.
-    pub(crate) fn needs_panics(&self) -> bool {
-        #[cfg(feature = "plant")]
-        if let Bug::Library(sixbells::plant::Bug::RefusedBatchLogged) = self.bug {
-            return true;
-        }
-        false
-    }
-
-    /// Returns whether the nodes must be replicas.
-    pub(crate) fn needs_replicas(&self) -> bool {
-        cfg_select! {
-            feature = "plant" => library::REPLICAS.iter().any(|entry| entry.name == self.name),
-            _ => false,
-        }
+        case
     }
 
     /// Looks up a bug by its command-line name.
@@ -186,7 +128,7 @@ bugs! { SIMULATOR_BUGS Strong:
 /// Returns all bugs that can be injected in this build.
 pub fn catalogue() -> impl Iterator<Item = &'static BugSpec> {
     #[cfg(feature = "plant")]
-    let library = library::STRONG.iter().chain(library::REPLICAS).chain(library::EVENTUAL);
+    let library = library::STRONG.iter().chain(library::EVENTUAL);
     #[cfg(not(feature = "plant"))]
     let library: &[BugSpec] = &[];
     SIMULATOR_BUGS.iter().chain(library)

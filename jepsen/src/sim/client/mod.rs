@@ -9,11 +9,7 @@
 
 pub(crate) mod history;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{
@@ -28,23 +24,17 @@ use super::{
     world::{self, Stream, runtime::reference_time},
 };
 use crate::{
-    checker::eventual::revocations,
     generator::{Generator, Op, OpResult},
     machine::instrumented::{Numbered, Question},
 };
 
-/// The revocation notices consumed so far. Maps (node, notice number) to the revoked operation.
-#[derive(Debug, Default)]
-pub(crate) struct RevocationNotices(pub(crate) BTreeMap<(Host, u64), u64>);
-
 /// Creates the clients of a run and records their operations.
+#[derive(Clone)]
 pub(crate) struct Clients<S: StateMachine> {
     cluster: Arc<Cluster<S>>,
     record: Record<S>,
     mode: Mode,
     last_host: Host,
-    /// The notices that a scenario consumed before the liveness phase. Clones start without any.
-    pub(crate) notices: RevocationNotices,
 }
 
 /// One simulated client and its routing state.
@@ -59,19 +49,6 @@ pub(crate) struct SimClient<S: StateMachine> {
     old_version: Option<OldVersion<S>>,
     /// When to cancel the next operation, measured from its start.
     cancel_after: Option<Duration>,
-}
-
-impl<S: StateMachine> Clone for Clients<S> {
-    fn clone(&self) -> Self {
-        let Self { cluster, record, mode, last_host: last, .. } = self;
-        Self {
-            cluster: cluster.clone(),
-            record: record.clone(),
-            mode: *mode,
-            last_host: *last,
-            notices: RevocationNotices::default(),
-        }
-    }
 }
 
 impl<S: StateMachine> SimClient<S> {
@@ -146,13 +123,7 @@ impl<S: StateMachine> SimClient<S> {
 
 impl<S: StateMachine> Clients<S> {
     pub(crate) fn new(cluster: Arc<Cluster<S>>, record: Record<S>, mode: Mode) -> Self {
-        Self {
-            cluster,
-            record,
-            mode,
-            last_host: CLIENT_ID_BASE,
-            notices: RevocationNotices::default(),
-        }
+        Self { cluster, record, mode, last_host: CLIENT_ID_BASE }
     }
 
     /// Creates a client on a new host. It knows the addresses of `nodes` and tries them in order.
@@ -216,13 +187,6 @@ impl<S: StateMachine> Clients<S> {
 
     pub(crate) fn record(&self) -> &Record<S> {
         &self.record
-    }
-
-    /// Returns the operations whose responses differ from those in the final `order`.
-    pub(crate) fn revoked_operations(&self, order: &[u64]) -> Vec<u64> {
-        let operations = history::typed(&self.record.entries());
-        let (_, revoked) = revocations(&operations, order);
-        revoked.iter().map(|revoked| revoked.number).collect()
     }
 
     /// Returns the numbers of all operations that have been invoked.

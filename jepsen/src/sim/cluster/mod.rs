@@ -36,22 +36,21 @@ use tokio::sync::oneshot;
 pub(crate) use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
-    process::{NodeExit, RunningNode, StartOptions, environment},
+    process::{NodeExit, RunningNode, StartFn, StartOptions, environment, start_strong, starter},
     replicas::ReplicaSettings,
     upgrade::{AppVersion, OldVersion},
 };
 use super::{
     Host, Observation, SimRuntime,
-    bug::Bug,
     plan::{Kind, Plan},
     world::{
         self,
+        bug_kind::Bug,
         disk::SimDisk,
         network::{Links, SimNetwork},
     },
 };
-use crate::machine::digest::digest;
-use crate::sim::exemptions::Exemption;
+use crate::{machine::digest::digest, sim::exemptions::Exemption};
 
 /// How a host became part of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,18 +102,26 @@ impl<S: StateMachine> HostState<S> {
     }
 }
 
-/// How a cluster is bootstrapped. By default, it starts empty and on the new application version.
+/// How a cluster is bootstrapped.
 #[derive(Debug)]
 pub(crate) struct BootstrapOptions<S: StateMachine> {
+    /// Starts a node on the new application version, in the plan's mode.
+    pub(crate) start: StartFn<S>,
     /// The old application version that the founders run.
     pub(crate) old_version: Option<OldVersion<S>>,
     /// The backup that node 1 restores.
     pub(crate) backup: Option<PathBuf>,
 }
 
-impl<S: StateMachine> Default for BootstrapOptions<S> {
-    fn default() -> Self {
-        Self { old_version: None, backup: None }
+impl<S: StateMachine> BootstrapOptions<S> {
+    /// Returns the options for an empty strong-mode cluster on the new application version.
+    pub(crate) fn strong() -> Self {
+        Self { start: start_strong::<S, S>, old_version: None, backup: None }
+    }
+
+    /// Like [`strong`](Self::strong), but for either mode.
+    pub(crate) fn in_mode(mode: Mode) -> Self {
+        Self { start: starter::<S, S>(mode), ..Self::strong() }
     }
 }
 
@@ -155,6 +162,8 @@ pub(crate) struct Cluster<S: StateMachine> {
     peer_overrides: Mutex<BTreeMap<Host, Vec<Host>>>,
     /// Whether any node has started while its wall clock was wrong.
     started_with_skew: AtomicBool,
+    /// Whether a step of the plan, or a scenario, sets a wall clock wrong.
+    has_wrong_wall_clocks: AtomicBool,
 }
 
 impl<S: StateMachine> fmt::Debug for Cluster<S> {
@@ -171,7 +180,7 @@ pub fn address(node: Host) -> String {
 impl<S: StateMachine> Cluster<S> {
     /// Creates the plan's hosts without starting any node.
     pub(crate) fn new(plan: &Plan, bug: Option<Bug>) -> Arc<Self> {
-        Self::with_bootstrap(plan, bug, BootstrapOptions::default())
+        Self::with_bootstrap(plan, bug, BootstrapOptions::in_mode(plan.mode))
     }
 
     /// Like [`new`](Self::new), but can bootstrap from an old application version or a backup.
@@ -196,6 +205,7 @@ impl<S: StateMachine> Cluster<S> {
             joiner: Mutex::default(),
             replicas: Mutex::default(),
             started_with_skew: AtomicBool::new(false),
+            has_wrong_wall_clocks: plan.kinds().any(|kind| kind == Kind::WrongDate).into(),
             address_changes: Mutex::default(),
             peer_overrides: Mutex::default(),
         };
@@ -214,6 +224,16 @@ impl<S: StateMachine> Cluster<S> {
     /// Returns whether the plan leaves all monotonic clocks alone. Wall clocks may still be wrong.
     pub(crate) fn has_steady_clocks(&self) -> bool {
         self.plan.has_steady_clocks()
+    }
+
+    /// Returns whether the run leaves both monotonic clocks and wall clocks alone.
+    pub(crate) fn has_accurate_clocks(&self) -> bool {
+        self.has_steady_clocks() && !self.has_wrong_wall_clocks.load(Ordering::Relaxed)
+    }
+
+    /// Announces that a scenario will set a wall clock wrong.
+    pub(crate) fn expect_wrong_wall_clocks(&self) {
+        self.has_wrong_wall_clocks.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether any node has started with a wrong wall clock. Such a node cannot detect the
@@ -519,18 +539,12 @@ impl<S: StateMachine> Cluster<S> {
         let network = self.network.clone();
         let bug = self.bug;
         let listen_addr = self.address_of(node);
-        let mode = self.plan.mode;
+        let old_version = self.bootstrap.old_version.filter(|_| outdated);
+        let start = old_version.map_or(self.bootstrap.start, |old_version| old_version.start);
         let (sender, receiver) = oneshot::channel();
         world::spawn_on(node, async move {
             let started = match environment(node, listen_addr, disk, network, bug) {
-                Ok(environment) => match cluster.bootstrap.old_version.filter(|_| outdated) {
-                    Some(old_version) => {
-                        old_version.start(cluster.start_options(node), environment, mode).await
-                    }
-                    None => {
-                        RunningNode::start(cluster.start_options(node), environment, mode).await
-                    }
-                },
+                Ok(environment) => start(cluster.start_options(node), environment).await,
                 Err(error) => Err(error),
             };
             drop(sender.send(started));

@@ -9,7 +9,7 @@ use sixbells::{At, plant::is_dry_run};
 
 use crate::{
     machine::instrumented::{self, Witness},
-    sim::{Host, Observation, bug::Bug, exemptions::Exemption, world},
+    sim::{Host, Observation, exemptions::Exemption, world, world::bug_kind::Bug},
 };
 
 /// State machine hooks that report to the current thread's simulation.

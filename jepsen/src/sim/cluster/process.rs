@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::LocalBoxFuture;
 use sixbells::{
     Builder, Config, Environment, Error, ErrorCode, EventualNode, EventualStatus, Handle, Mode,
     Node, StartError, StateMachine, Status,
@@ -22,8 +23,7 @@ use sixbells::{
 use super::{observer::Subject, replicas::ReplicaSettings};
 use crate::sim::{
     Host, SimRuntime,
-    bug::Bug,
-    world::{disk::SimDisk, log::SimLog, network::SimNetwork},
+    world::{bug_kind::Bug, disk::SimDisk, log::SimLog, network::SimNetwork},
 };
 
 /// The name of every simulated cluster.
@@ -124,25 +124,44 @@ pub(crate) fn environment(
     Ok(Environment { disk: Arc::new(disk), log, transport })
 }
 
-impl<S: StateMachine> RunningNode<S> {
-    /// Starts a node.
-    pub(crate) async fn start(
-        options: StartOptions,
-        environment: Environment,
-        mode: Mode,
-    ) -> Result<Self, StartError> {
-        let builder = options.into_builder::<Subject<S>>();
-        Ok(match mode {
-            Mode::Strong => {
-                RunningNode::Strong(Arc::new(builder.start_with::<SimRuntime>(environment).await?))
-            }
-            Mode::Eventual => {
-                let node = builder.start_eventual_with::<SimRuntime>(environment).await?;
-                RunningNode::Eventual(Arc::new(node))
-            }
-        })
-    }
+pub(crate) type StartFuture<S> = LocalBoxFuture<'static, Result<RunningNode<S>, StartError>>;
 
+/// Starts a node, whose clients use the types of `S`.
+pub(crate) type StartFn<S> = fn(StartOptions, Environment) -> StartFuture<S>;
+
+/// Returns the function that starts a node of state machine `M` in `mode`.
+///
+/// A user's test names [`start_strong`] instead, so that it does not compile eventual mode.
+pub(crate) fn starter<S: StateMachine, M: StateMachine>(mode: Mode) -> StartFn<S> {
+    match mode {
+        Mode::Strong => start_strong::<S, M>,
+        Mode::Eventual => start_eventual::<S, M>,
+    }
+}
+
+pub(crate) fn start_strong<S: StateMachine, M: StateMachine>(
+    options: StartOptions,
+    environment: Environment,
+) -> StartFuture<S> {
+    Box::pin(async move {
+        let builder = options.into_builder::<Subject<M>>();
+        let node = builder.start_with::<SimRuntime>(environment).await?;
+        Ok(RunningNode::Strong(Arc::new(node.spoken_to_as())))
+    })
+}
+
+fn start_eventual<S: StateMachine, M: StateMachine>(
+    options: StartOptions,
+    environment: Environment,
+) -> StartFuture<S> {
+    Box::pin(async move {
+        let builder = options.into_builder::<Subject<M>>();
+        let node = builder.start_eventual_with::<SimRuntime>(environment).await?;
+        Ok(RunningNode::Eventual(Arc::new(node.spoken_to_as())))
+    })
+}
+
+impl<S: StateMachine> RunningNode<S> {
     /// Returns a handle for reading and writing through this node.
     pub(crate) fn handle(&self) -> Handle<Subject<S>> {
         match self {

@@ -4,24 +4,17 @@
 //! the new version's types. It starts old nodes, and encodes commands as an old client would. The
 //! `admin` module performs the upgrade itself.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt};
 
-use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
-use sixbells::{Client, Environment, Error, Mode, StartError, StateMachine};
+use sixbells::{Client, Error, Mode, StateMachine};
 
 use super::{
     observer::Subject,
-    process::{RunningNode, StartOptions},
+    process::{StartFn, start_strong, starter},
 };
-use crate::{
-    generator::Op,
-    machine::instrumented::Numbered,
-    sim::{SimRuntime, random::names::method_of},
-};
-
-type StartFuture<S> = LocalBoxFuture<'static, Result<RunningNode<S>, StartError>>;
-type StartFn<S> = fn(StartOptions, Environment, Mode) -> StartFuture<S>;
+use crate::{generator::Op, machine::instrumented::Numbered, sim::random::names::method_of};
 
 type Response<S> = Result<<S as StateMachine>::Response, Error>;
 type WriteFn<S> = fn(
@@ -35,7 +28,7 @@ type WriteSamplesFn<S> = fn(Client<Subject<S>>, u64, &BTreeSet<String>) -> BoxFu
 /// An old application version from which a cluster is upgraded to `S`.
 pub(crate) struct OldVersion<S: StateMachine> {
     pub(crate) has_lower_release: bool,
-    start: StartFn<S>,
+    pub(super) start: StartFn<S>,
     write: WriteFn<S>,
     write_samples: WriteSamplesFn<S>,
 }
@@ -55,23 +48,19 @@ impl<S: StateMachine> fmt::Debug for OldVersion<S> {
 }
 
 impl<S: StateMachine> OldVersion<S> {
-    /// Creates the version whose state machine is `M`.
+    /// Creates the version whose state machine is `M`, for strong mode.
     pub(crate) fn release<M: StateMachine>() -> Self {
         Self {
             has_lower_release: M::RELEASE < S::RELEASE,
-            start: start::<S, M>,
+            start: start_strong::<S, M>,
             write: write::<S, M>,
             write_samples: write_samples::<S, M>,
         }
     }
 
-    pub(crate) fn start(
-        self,
-        options: StartOptions,
-        environment: Environment,
-        mode: Mode,
-    ) -> StartFuture<S> {
-        (self.start)(options, environment, mode)
+    /// Like [`release`](Self::release), but for either mode.
+    pub(crate) fn release_in<M: StateMachine>(mode: Mode) -> Self {
+        Self { start: starter::<S, M>(mode), ..Self::release::<M>() }
     }
 
     /// Sends a command as an old client. Returns `None` if the old version cannot express it
@@ -119,26 +108,6 @@ pub(crate) enum AppVersion {
 enum Conversion {
     Exact,
     Lossy,
-}
-
-fn start<S: StateMachine, M: StateMachine>(
-    options: StartOptions,
-    environment: Environment,
-    mode: Mode,
-) -> StartFuture<S> {
-    Box::pin(async move {
-        let builder = options.into_builder::<Subject<M>>();
-        Ok(match mode {
-            Mode::Strong => {
-                let node = builder.start_with::<SimRuntime>(environment).await?;
-                RunningNode::Strong(Arc::new(node.spoken_to_as()))
-            }
-            Mode::Eventual => {
-                let node = builder.start_eventual_with::<SimRuntime>(environment).await?;
-                RunningNode::Eventual(Arc::new(node.spoken_to_as()))
-            }
-        })
-    })
 }
 
 fn write<S: StateMachine, M: StateMachine>(

@@ -99,8 +99,8 @@ impl StateMachine for SameRelease {
 }
 
 /// Returns the application version that the cluster starts with in the mixed-version case.
-pub(super) fn old_version() -> OldVersion<Workbench> {
-    OldVersion::release::<SameRelease>()
+pub(super) fn old_version(mode: sixbells::Mode) -> OldVersion<Workbench> {
+    OldVersion::release_in::<SameRelease>(mode)
 }
 
 impl DiagnosisRun {

@@ -13,11 +13,10 @@ use crate::{
     nemesis::Link,
     sim::{
         Host, SimRuntime,
-        bug::Bug,
         invariants::liveness::eventually,
         nemesis::links_between,
         scenarios::{disk_swap, split_brain},
-        world::{self, Stream, disk::SimDisk, runtime::reference_time},
+        world::{self, Stream, bug_kind::Bug, disk::SimDisk, runtime::reference_time},
     },
 };
 

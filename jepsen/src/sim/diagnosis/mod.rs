@@ -83,11 +83,12 @@ fn fault_free_plan(seed: u64, mode: Mode) -> Plan {
 
 impl DiagnosisRun {
     async fn run(case: DiagnosisCase, plan: Plan) -> Result<DiagnosisVerdict, String> {
-        let older = (case == DiagnosisCase::NewerProgram).then(application::old_version);
+        let older =
+            (case == DiagnosisCase::NewerProgram).then(|| application::old_version(plan.mode));
         let cluster = Cluster::with_bootstrap(
             &plan,
             None,
-            BootstrapOptions { old_version: older, backup: None },
+            BootstrapOptions { old_version: older, ..BootstrapOptions::in_mode(plan.mode) },
         );
         let mut nodes = cluster.active_nodes();
         nodes.sort_by_cached_key(|_| world::draw(Stream::Nemesis, |rng| rng.random::<u64>()));

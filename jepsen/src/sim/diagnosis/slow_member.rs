@@ -8,15 +8,15 @@ use super::{CaseResult, DiagnosisCase, DiagnosisRun, DiagnosisVerdict, fault_fre
 use crate::sim::{
     client::{Clients, history::Record},
     cluster::Cluster,
-    plan::{Plan, SlowMember},
-    scenarios::slow_member::SlowMemberRun,
+    plan::Plan,
+    scenarios::slow_member::{SlowMember, SlowMemberRun, tune},
     world::{self, Settings, World},
 };
 
 /// Slows one member down, checks the diagnosis, and applies the runbook's remedy.
 pub(crate) fn run_and_check(seed: u64, scenario: SlowMember) -> Result<DiagnosisVerdict, String> {
     let mut plan = fault_free_plan(seed, Mode::Strong);
-    SlowMember::tune(&mut plan);
+    tune(&mut plan);
     let settings = Settings { seed, shuffle: plan.shuffle, ..Settings::default() };
     let (verdict, _) = World::run(settings, run(plan, scenario));
     verdict.map_err(|stop| stop.to_string())?

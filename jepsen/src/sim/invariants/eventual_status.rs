@@ -13,7 +13,6 @@ use sixbells::StateMachine;
 use crate::sim::{
     Host, Observation,
     cluster::Cluster,
-    plan::Kind,
     world::{self, runtime::EPOCH},
 };
 
@@ -24,12 +23,6 @@ const SKEW_TOLERANCE_MS: i64 = 20;
 const TIMESTAMP_AHEAD_MAX_MS: u64 = 10_000;
 
 impl<S: StateMachine> Cluster<S> {
-    /// Returns whether the plan leaves both monotonic clocks and wall clocks alone.
-    pub(crate) fn has_accurate_clocks(&self) -> bool {
-        self.has_steady_clocks()
-            && !self.fault_kinds().any(|kind| matches!(kind, Kind::WrongDate | Kind::WrongStart))
-    }
-
     /// Checks the status of every running node, and reports violations to the observer.
     pub(crate) fn check_statuses(&self) {
         let now = u64::try_from(

@@ -9,6 +9,6 @@ pub(crate) mod convergence;
 pub(crate) mod eventual_status;
 mod eventual_storage;
 pub(crate) mod liveness;
+pub(crate) mod membership;
 pub(crate) mod oracle;
 pub(crate) mod split_brain_fence;
-pub(crate) mod table_file;

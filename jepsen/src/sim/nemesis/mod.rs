@@ -8,8 +8,6 @@
 //! kind on the host. [`heal`] clears any that remain.
 
 pub(crate) mod buggify;
-pub(crate) mod slow;
-pub(crate) mod trigger;
 
 use std::{sync::Arc, time::Duration};
 
@@ -57,9 +55,9 @@ pub(crate) async fn run<S: StateMachine>(
             let Step { lasting: duration, fault, .. } = step;
             world::trace("fault", digest(fault.kind()), || format!("{fault:?}"));
             let from = world::now();
-            pair_coverage::record(fault.kind().reached(), duration);
+            pair_coverage::record(fault.kind().coverage_point(), duration);
             inject(&cluster, &fault, duration, &clients).await?;
-            world::reach(fault.kind().reached());
+            world::reach(fault.kind().coverage_point());
 
             // Faults such as a kill return immediately, but the node stays down for the full
             // duration.
@@ -188,6 +186,18 @@ async fn inject<S: StateMachine>(
             SimRuntime::sleep(duration).await;
             world::set_wall_clock_skew(node, Duration::ZERO);
         }
+        Fault::Bandwidth(fault_target, rate) => {
+            let node = resolve_target(cluster, fault_target)?;
+            let links = links_between(&[node], &cluster.active_nodes());
+            cluster.network.limit_bandwidth(&links, rate, ends_at);
+        }
+        Fault::SlowApply(..) | Fault::SlowQuery(..) if !cfg!(feature = "plant") => return None,
+        Fault::SlowApply(fault_target, cost) => {
+            world::set_apply_cost(resolve_target(cluster, fault_target)?, cost, ends_at);
+        }
+        Fault::SlowQuery(fault_target, cost) => {
+            world::set_query_cost(resolve_target(cluster, fault_target)?, cost, ends_at);
+        }
         Fault::RareBranches(mask) => buggify::enable_for(mask, duration).await?,
         Fault::Skew => inject_leader_clock_skew(cluster, duration).await?,
         Fault::SyncFails(_)
@@ -206,22 +216,15 @@ async fn inject<S: StateMachine>(
         | Fault::Restart(_)
         | Fault::RollingRestart
         | Fault::Upgrade
-        | Fault::Backup(_)
-        | Fault::Recover
+        | Fault::Backup(_) => {
+            return (operate(cluster, fault).await == Attempt::Done).then_some(());
+        }
+        // An ending is a scenario of its own.
+        Fault::Recover
         | Fault::MoveAll
         | Fault::MoveMost(_)
         | Fault::SplitBrain(..)
-        | Fault::FreshStart(_)
-        | Fault::Order { .. }
-        | Fault::OlderDisk(_)
-        | Fault::CopiedDisk(_)
-        | Fault::RemoveBoth(_)
-        | Fault::Close(_)
-        | Fault::WrongStart(..)
-        | Fault::ReturningDisk(_) => match operate(cluster, fault).await {
-            Attempt::Done => {}
-            Attempt::Pointless | Attempt::Failed => return None,
-        },
+        | Fault::FreshStart(_) => return None,
     }
     Some(())
 }

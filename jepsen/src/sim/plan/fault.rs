@@ -2,14 +2,16 @@
 //!
 //! A [`Fault`] is plain data: a [`Kind`] with its parameters, which usually include a target
 //! ([`FaultTarget`]). The [`plan`](crate::sim::plan) schedules faults, and the
-//! nemesis injects them.
+//! nemesis injects them. A new fault needs a variant of [`Fault`], a row in the table of kinds, and
+//! an arm in `nemesis::inject`.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, num::NonZeroU32, str::FromStr, time::Duration};
 
-use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
+use sixbells::Mode;
 
-use super::operator_action::OperatorAction;
+use super::{millis, one_of};
 
 /// The target of a fault. It is resolved to a node when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +56,7 @@ pub enum Split {
 
 /// A fault or an admin operation, with its parameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Fault {
     /// Kills a process (`kill -9`) and restarts it when the fault ends. Unsynced writes survive.
     Kill(FaultTarget),
@@ -116,14 +119,6 @@ pub enum Fault {
     Backup(FaultTarget),
     /// Sets one host's wall clock ahead by the given duration, until the fault ends.
     WrongDate(FaultTarget, Duration),
-    /// Rolls a node's disk back to an older copy.
-    OlderDisk(FaultTarget),
-    /// Starts a clone of a node's disk on another host.
-    CopiedDisk(FaultTarget),
-    /// Restarts a node on an empty disk, which must be refused, and then gives it its own disk back.
-    ReturningDisk(FaultTarget),
-    /// Isolates a node. Each side then tries to remove a member of the other side.
-    RemoveBoth(FaultTarget),
     /// Loses a majority of the disks and forces a recovery on a surviving node. Ends the run.
     Recover,
     /// Rejects connections on some links instead of dropping messages, as a node with a different
@@ -138,28 +133,43 @@ pub enum Fault {
     SplitBrain(FaultTarget, Split),
     /// Restarts a node with an empty disk and itself as its only peer. Ends the run.
     FreshStart(FaultTarget),
-    /// One step of the random sequence of admin operations that ends a run.
-    Order {
-        /// The operator's action.
-        order: OperatorAction,
-        /// Whether the next action starts without waiting for this one to complete.
-        hurry: bool,
-    },
     /// Enables the buggify points in the bit mask, so that the library takes rare code paths
     /// frequently. Requires the `plant` feature.
     RareBranches(u64),
-    /// Isolates a node while both sides accept writes, and decommissions it when the partition
-    /// heals.
-    Close(FaultTarget),
-    /// Isolates a node whose wall clock is behind, and then restarts it with the clock ahead by the
-    /// given duration.
-    WrongStart(FaultTarget, Duration),
+    /// Limits the links between one node and its peers to the given number of bytes per second.
+    Bandwidth(FaultTarget, NonZeroU32),
+    /// Makes each `apply` call on one host take the given duration, or until the fault ends.
+    /// Requires the `plant` feature.
+    SlowApply(FaultTarget, Duration),
+    /// Makes each linearizable read on one host take the given duration, which delays `apply`.
+    /// Requires the `plant` feature.
+    SlowQuery(FaultTarget, Duration),
+}
+
+/// When in a run a kind of fault is injected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The mode does not support it.
+    Never,
+    /// During the safety phase, on the main schedule.
+    Safety,
+    /// During the safety phase, on a schedule of its own. These faults last longer, and overlap
+    /// those of the main schedule.
+    Overlay,
+    /// On the healed cluster, where it must succeed.
+    Liveness,
+    SafetyAndLiveness,
+    /// As the last step of a run.
+    Ending,
 }
 
 macro_rules! kinds {
-    ($($kind:ident $name:literal),* $(,)?) => {
+    (|$rng:ident, $target:ident, $number:ident|
+        $($kind:ident $name:literal, $strong:ident, $eventual:ident $(, $($parameter:expr),+)?;)*
+    ) => {
         /// The kind of a [`Fault`], without its parameters.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
         pub enum Kind { $(#[doc = concat!("See [`Fault::", stringify!($kind), "`].")] $kind),* }
 
         impl Kind {
@@ -172,149 +182,95 @@ macro_rules! kinds {
             }
 
             /// Returns the coverage point that a run hits when a fault of this kind fires.
-            pub fn reached(self) -> &'static str {
+            #[doc(hidden)]
+            pub fn coverage_point(self) -> &'static str {
                 match self { $(Kind::$kind => concat!("fault: ", $name)),* }
+            }
+
+            #[doc(hidden)]
+            pub(crate) fn phase(self, mode: Mode) -> Phase {
+                match (self, mode) {
+                    $((Kind::$kind, Mode::Strong) => Phase::$strong,
+                    (Kind::$kind, Mode::Eventual) => Phase::$eventual,)*
+                }
+            }
+
+            /// Generates a fault of this kind with random parameters, for a cluster of `nodes` nodes.
+            pub(crate) fn draw(self, $rng: &mut SmallRng, nodes: u64) -> Fault {
+                let $number = $rng.random_range(0..1_000);
+                let $target = FaultTarget::draw($rng, nodes);
+                match self { $(Kind::$kind => Fault::$kind $(($($parameter),+))?),* }
+            }
+        }
+
+        impl Fault {
+            /// Returns the fault's kind.
+            pub fn kind(&self) -> Kind {
+                match self { $(Fault::$kind { .. } => Kind::$kind),* }
             }
         }
     };
 }
 
-kinds! {
-    Kill "kill", Power "power", PowerDuring "power-during", Blackout "blackout", Pause "pause",
-    Partition "partition", Loss "loss", Duplicates "duplicates", SlowLinks "slow-links",
-    Resets "resets", ClockRate "clock-rate", ClockJump "clock-jump", Skew "skew",
-    SyncFails "sync-fails", DiskFull "disk-full", SlowDisk "slow-disk", Stall "stall", Rot "rot",
-    LostDisk "lost-disk", Move "move", Add "add", Remove "remove", Transfer "transfer", Snapshots "snapshots",
-    Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
-    WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
-    RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", SplitBrain "split-brain", FreshStart "fresh-start",
-    Order "orders", RareBranches "rare-branches", Close "close", WrongStart "wrong-start",
+// Each row has the variant, its name, its phase in strong and in eventual mode, and its parameters.
+//
+// Eventual mode has no leader, and changes its membership in scenarios of its own. It may lose the
+// writes on a lost disk, and a backup has every acknowledged write only once the members converge.
+kinds! { |rng, target, number|
+    Kill "kill", Safety, Safety, target;
+    Power "power", Safety, Safety, target;
+    PowerDuring "power-during", Safety, Safety, target, rng.random_range(1..60);
+    Blackout "blackout", Safety, Safety;
+    Pause "pause", Safety, Safety, target;
+    Partition "partition", Safety, Safety, random_partition(rng, target, number);
+    Loss "loss", Safety, Safety, rng.random_range(0.01..0.4);
+    Duplicates "duplicates", Safety, Safety, rng.random_range(0.05..0.5);
+    SlowLinks "slow-links", Safety, Safety, target, millis(rng.random_range(20..800));
+    Resets "resets", Safety, Safety, target;
+    ClockRate "clock-rate", Safety, Safety, target, one_of(rng, [0.3, 0.7, 1.4, 3.0]);
+    ClockJump "clock-jump", Safety, Safety, target, millis(rng.random_range(10..60_000));
+    Skew "skew", Safety, Safety;
+    SyncFails "sync-fails", Safety, Safety, target;
+    DiskFull "disk-full", Safety, Safety, target, rng.random_range(0..4_000);
+    SlowDisk "slow-disk", Safety, Safety, target, rng.random_range(5..100);
+    Stall "stall", Safety, Safety, target;
+    Rot "rot", Safety, Never, target;
+    LostDisk "lost-disk", SafetyAndLiveness, Never, target;
+    Move "move", Safety, Never, target;
+    Add "add", SafetyAndLiveness, Never;
+    Remove "remove", SafetyAndLiveness, Never, target;
+    Transfer "transfer", SafetyAndLiveness, Never, number;
+    Snapshots "snapshots", SafetyAndLiveness, Never;
+    Restart "restart", Safety, Safety, target;
+    RollingRestart "rolling-restart", SafetyAndLiveness, Safety;
+    Upgrade "upgrade", Safety, Safety;
+    Backup "backup", SafetyAndLiveness, Liveness, target;
+    Recover "recover", Ending, Never;
+    WrongDate "wrong-date", Safety, Safety, target, Duration::from_secs(rng.random_range(1..7_200));
+    Refusal "refusal", Overlay, Overlay, random_partition(rng, target, number);
+    MoveAll "move-all", Ending, Never;
+    MoveMost "move-most", Ending, Never, target;
+    SplitBrain "split-brain", Ending, Never,
+        target, one_of(rng, [Split::Refused, Split::CutOff, Split::Grown]);
+    FreshStart "fresh-start", Ending, Never, target;
+    RareBranches "rare-branches", Overlay, Overlay, rng.random();
+    Bandwidth "bandwidth", Overlay, Overlay, target, kib(one_of(rng, [1, 4, 16]));
+    SlowApply "slow-apply", Overlay, Never,
+        target, one_of(rng, [millis(20), millis(500), Duration::MAX]);
+    SlowQuery "slow-query", Overlay, Never, target, millis(one_of(rng, [300, 3_500]));
 }
 
-impl Kind {
-    /// Kinds that can be planned for the healed cluster, where they must succeed.
-    pub const CALM: &[Kind] = &[
-        Kind::Transfer,
-        Kind::Snapshots,
-        Kind::Add,
-        Kind::Remove,
-        Kind::LostDisk,
-        Kind::RollingRestart,
-        Kind::Backup,
-        Kind::Recover,
-        Kind::OlderDisk,
-        Kind::CopiedDisk,
-        Kind::ReturningDisk,
-    ];
-
-    /// Scenarios that end a run, in addition to [`Kind::Recover`]. A plan has at most one, and only
-    /// if it has three or more nodes.
-    pub const ENDINGS: &[Kind] =
-        &[Kind::MoveAll, Kind::MoveMost, Kind::SplitBrain, Kind::FreshStart];
-
-    /// Kinds that apply only to eventual mode.
-    pub const EVENTUAL: &[Kind] = &[
-        Kind::OlderDisk,
-        Kind::CopiedDisk,
-        Kind::ReturningDisk,
-        Kind::RemoveBoth,
-        Kind::Close,
-        Kind::WrongStart,
-    ];
-
-    /// Kinds that eventual-mode plans draw after the basic ones, so that enabling them does not
-    /// change the faults that a seed has already drawn.
-    pub const EVENTUAL_LATER: &[Kind] =
-        &[Kind::RemoveBoth, Kind::Backup, Kind::Upgrade, Kind::WrongStart, Kind::Close];
-
-    /// Kinds that apply only to strong mode, unless they are also in [`Kind::EVENTUAL_LATER`].
-    pub const STRONG: &[Kind] = &[
-        Kind::Rot,
-        Kind::LostDisk,
-        Kind::Move,
-        Kind::Add,
-        Kind::Remove,
-        Kind::Transfer,
-        Kind::Snapshots,
-        Kind::Upgrade,
-        Kind::Backup,
-        Kind::Recover,
-        Kind::MoveAll,
-        Kind::MoveMost,
-        Kind::SplitBrain,
-        Kind::FreshStart,
-        Kind::Order,
-    ];
-
-    /// Generates a fault of this kind with random parameters, for a cluster of `nodes` nodes.
-    pub fn draw(self, rng: &mut SmallRng, nodes: u64) -> Fault {
-        let number = rng.random_range(0..1_000);
-        let target = if rng.random_bool(0.5) {
-            FaultTarget::Leader
-        } else {
-            FaultTarget::Follower(rng.random_range(0..nodes))
-        };
-
-        match self {
-            Kind::Kill => Fault::Kill(target),
-            Kind::Power => Fault::Power(target),
-            Kind::PowerDuring => Fault::PowerDuring(target, rng.random_range(1..60)),
-            Kind::Blackout => Fault::Blackout,
-            Kind::Pause => Fault::Pause(target),
-            Kind::Partition => Fault::Partition(random_partition(rng, target, number)),
-            Kind::Loss => Fault::Loss(rng.random_range(0.01..0.4)),
-            Kind::Duplicates => Fault::Duplicates(rng.random_range(0.05..0.5)),
-            Kind::SlowLinks => {
-                Fault::SlowLinks(target, Duration::from_millis(rng.random_range(20..800)))
-            }
-            Kind::Resets => Fault::Resets(target),
-            Kind::ClockRate => {
-                Fault::ClockRate(target, *[0.3, 0.7, 1.4, 3.0].choose(rng).unwrap_or(&2.0))
-            }
-            Kind::ClockJump => {
-                Fault::ClockJump(target, Duration::from_millis(rng.random_range(10..60_000)))
-            }
-            Kind::Skew => Fault::Skew,
-            Kind::SyncFails => Fault::SyncFails(target),
-            Kind::DiskFull => Fault::DiskFull(target, rng.random_range(0..4_000)),
-            Kind::SlowDisk => Fault::SlowDisk(target, rng.random_range(5..100)),
-            Kind::Stall => Fault::Stall(target),
-            Kind::Rot => Fault::Rot(target),
-            Kind::LostDisk => Fault::LostDisk(target),
-            Kind::Move => Fault::Move(target),
-            Kind::Add => Fault::Add,
-            Kind::Remove => Fault::Remove(target),
-            Kind::Transfer => Fault::Transfer(number),
-            Kind::Snapshots => Fault::Snapshots,
-            Kind::Restart => Fault::Restart(target),
-            Kind::RollingRestart => Fault::RollingRestart,
-            Kind::Upgrade => Fault::Upgrade,
-            Kind::Backup => Fault::Backup(target),
-            Kind::RemoveBoth => Fault::RemoveBoth(target),
-            Kind::Close => Fault::Close(target),
-            Kind::WrongStart => {
-                let seconds = [60, 86_400, 300 * 86_400, 80 * 365 * 86_400];
-                Fault::WrongStart(target, Duration::from_secs(*seconds.choose(rng).unwrap_or(&60)))
-            }
-            Kind::Recover => Fault::Recover,
-            Kind::WrongDate => {
-                Fault::WrongDate(target, Duration::from_secs(rng.random_range(1..7_200)))
-            }
-            Kind::OlderDisk => Fault::OlderDisk(target),
-            Kind::CopiedDisk => Fault::CopiedDisk(target),
-            Kind::ReturningDisk => Fault::ReturningDisk(target),
-            Kind::Refusal => Fault::Refusal(random_partition(rng, target, number)),
-            Kind::MoveAll => Fault::MoveAll,
-            Kind::MoveMost => Fault::MoveMost(target),
-            Kind::SplitBrain => {
-                let splits = [Split::Refused, Split::CutOff, Split::Grown];
-                Fault::SplitBrain(target, *splits.choose(rng).unwrap_or(&Split::CutOff))
-            }
-            Kind::FreshStart => Fault::FreshStart(target),
-            Kind::Order => Fault::Order { order: OperatorAction::random(rng), hurry: false },
-            Kind::RareBranches => Fault::RareBranches(rng.random()),
-        }
+impl FaultTarget {
+    /// Picks the leader half of the time, and otherwise one of the followers.
+    #[doc(hidden)]
+    pub(crate) fn draw(rng: &mut SmallRng, nodes: u64) -> Self {
+        if rng.random_bool(0.5) { Self::Leader } else { Self::Follower(rng.random_range(0..nodes)) }
     }
+}
+
+/// Converts a number of KiB to bytes.
+pub(crate) fn kib(count: u32) -> NonZeroU32 {
+    NonZeroU32::new(count * 1_024).unwrap_or(NonZeroU32::MIN)
 }
 
 fn random_partition(rng: &mut SmallRng, target: FaultTarget, shuffle_seed: u64) -> PartitionShape {
@@ -328,58 +284,7 @@ fn random_partition(rng: &mut SmallRng, target: FaultTarget, shuffle_seed: u64) 
         PartitionShape::Pair(shuffle_seed),
         PartitionShape::Clients(target),
     ];
-    *cuts.choose(rng).unwrap_or(&PartitionShape::Alone(target))
-}
-
-impl Fault {
-    /// Returns the fault's kind.
-    pub fn kind(&self) -> Kind {
-        match self {
-            Fault::Kill(_) => Kind::Kill,
-            Fault::Power(_) => Kind::Power,
-            Fault::PowerDuring(..) => Kind::PowerDuring,
-            Fault::Blackout => Kind::Blackout,
-            Fault::Pause(_) => Kind::Pause,
-            Fault::Partition(_) => Kind::Partition,
-            Fault::Loss(_) => Kind::Loss,
-            Fault::Duplicates(_) => Kind::Duplicates,
-            Fault::SlowLinks(..) => Kind::SlowLinks,
-            Fault::Resets(_) => Kind::Resets,
-            Fault::ClockRate(..) => Kind::ClockRate,
-            Fault::ClockJump(..) => Kind::ClockJump,
-            Fault::Skew => Kind::Skew,
-            Fault::SyncFails(_) => Kind::SyncFails,
-            Fault::DiskFull(..) => Kind::DiskFull,
-            Fault::SlowDisk(..) => Kind::SlowDisk,
-            Fault::Stall(_) => Kind::Stall,
-            Fault::Rot(_) => Kind::Rot,
-            Fault::LostDisk(_) => Kind::LostDisk,
-            Fault::Move(_) => Kind::Move,
-            Fault::Add => Kind::Add,
-            Fault::Remove(_) => Kind::Remove,
-            Fault::Transfer(_) => Kind::Transfer,
-            Fault::Snapshots => Kind::Snapshots,
-            Fault::Restart(_) => Kind::Restart,
-            Fault::RollingRestart => Kind::RollingRestart,
-            Fault::Upgrade => Kind::Upgrade,
-            Fault::Backup(_) => Kind::Backup,
-            Fault::RemoveBoth(_) => Kind::RemoveBoth,
-            Fault::Close(_) => Kind::Close,
-            Fault::WrongStart(..) => Kind::WrongStart,
-            Fault::Recover => Kind::Recover,
-            Fault::WrongDate(..) => Kind::WrongDate,
-            Fault::OlderDisk(_) => Kind::OlderDisk,
-            Fault::CopiedDisk(_) => Kind::CopiedDisk,
-            Fault::ReturningDisk(_) => Kind::ReturningDisk,
-            Fault::Refusal(_) => Kind::Refusal,
-            Fault::MoveAll => Kind::MoveAll,
-            Fault::MoveMost(_) => Kind::MoveMost,
-            Fault::SplitBrain(..) => Kind::SplitBrain,
-            Fault::FreshStart(_) => Kind::FreshStart,
-            Fault::Order { .. } => Kind::Order,
-            Fault::RareBranches(_) => Kind::RareBranches,
-        }
-    }
+    one_of(rng, cuts)
 }
 
 impl fmt::Display for Kind {

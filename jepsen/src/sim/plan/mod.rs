@@ -13,27 +13,17 @@
 //! - The generated limits form a valid [`Config`].
 
 pub(crate) mod fault;
-pub(crate) mod habits;
-pub(crate) mod operator_action;
 pub(crate) mod shrink;
-pub mod slow;
-pub(crate) mod trigger;
 pub(crate) mod variation;
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Mode};
 
-use self::operator_action::generate_operator_actions;
+pub(crate) use self::fault::{Fault, FaultTarget, Kind, PartitionShape, Phase};
 use super::world::network::Links;
-
-pub(crate) use self::{
-    fault::{Fault, FaultTarget, Kind, PartitionShape},
-    operator_action::{Members, OperatorAction, Peers},
-    slow::SlowMember,
-};
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,10 +42,8 @@ pub struct Plan {
     /// The seed for all random choices during the run.
     pub seed: u64,
     /// The consistency mode.
-    #[serde(default)]
     pub mode: Mode,
     /// Whether clients use a mix of routing policies ([`RoutingPolicy`]). Otherwise all are sticky.
-    #[serde(default)]
     pub roaming: bool,
     /// The number of initial voters. Their IDs start at 1.
     pub nodes: u64,
@@ -79,18 +67,18 @@ pub struct Plan {
     pub shuffle: bool,
     /// The faults of the safety phase, sorted by start time.
     pub steps: Vec<Step>,
-    /// The admin operations and scenarios to run on the healed cluster, in order.
+    /// The admin operations to run on the healed cluster, in order.
     pub after_healing: Vec<Fault>,
-    /// Whether the run also tests watches and change feeds (with a
-    /// `Mirror`), leader tasks, and embedded reads that are
+    /// The fault that ends the run.
+    pub ending: Option<Fault>,
+    /// Whether the cluster starts on the old application version even if no step upgrades it.
+    pub starts_on_old_version: bool,
+    /// Whether the run also tests watches, change feeds, leader tasks, and embedded reads that are
     /// linearizable or have a staleness bound. Strong mode only.
-    #[serde(default)]
     pub watched: bool,
     /// Each node's preferred leader.
-    #[serde(default)]
-    pub prefers: std::collections::BTreeMap<u64, u64>,
+    pub prefers: BTreeMap<u64, u64>,
     /// Whether clients cancel some of their calls, as a caller with its own timeout does.
-    #[serde(default)]
     pub cancels: bool,
 }
 
@@ -154,60 +142,40 @@ pub struct PlanConstraints {
 
 impl Default for PlanConstraints {
     fn default() -> Self {
-        Self {
-            mode: Mode::Strong,
-            roaming: false,
-            nodes: vec![1, 2, 3, 3, 3, 4, 5, 5, 7],
-            clients: 6,
-            active: Duration::from_secs(15),
-            faults: Kind::ALL
-                .iter()
-                .filter(|kind| !Kind::EVENTUAL.contains(kind))
-                .filter(|kind| cfg!(feature = "plant") || **kind != Kind::RareBranches)
-                .copied()
-                .collect(),
-            uses_all_faults: false,
-        }
+        Self::of(Mode::Strong)
     }
 }
 
 impl PlanConstraints {
-    /// Returns the default constraints for `mode`.
-    ///
-    /// Eventual-mode plans omit Raft's membership changes and leadership transfers. They also omit
-    /// permanent disk loss, which is documented to lose the writes that only that node has.
+    /// Returns the default constraints for `mode`, which allow every fault that it supports.
     pub fn of(mode: Mode) -> Self {
-        let mut constraints = Self { mode, ..Self::default() };
-        if mode == Mode::Eventual {
-            constraints.roaming = true;
-            constraints.faults.retain(|kind| !Kind::STRONG.contains(kind));
-            constraints.faults.extend(Kind::EVENTUAL);
-            constraints.faults.extend([Kind::Backup, Kind::Upgrade]);
+        Self {
+            mode,
+            roaming: mode == Mode::Eventual,
+            nodes: vec![1, 2, 3, 3, 3, 4, 5, 5, 7],
+            clients: 6,
+            active: Duration::from_secs(15),
+            faults: Kind::ALL.iter().copied().filter(|it| it.phase(mode) != Phase::Never).collect(),
+            uses_all_faults: false,
         }
-        constraints
     }
 
-    /// Returns the allowed kinds that can be injected during the safety phase.
-    pub(crate) fn safety_phase_kinds(&self) -> Vec<Kind> {
-        let needs_healed_cluster = |kind: &Kind| {
-            self.mode == Mode::Eventual
-                && Kind::EVENTUAL_LATER.contains(kind)
-                && *kind != Kind::Upgrade
-        };
-        let kinds = self.faults.iter().copied();
+    /// Returns the allowed kinds that are injected in one of `phases`.
+    fn kinds_in(&self, phases: &[Phase]) -> Vec<Kind> {
+        self.faults.iter().copied().filter(|kind| phases.contains(&kind.phase(self.mode))).collect()
+    }
+
+    /// Like [`kinds_in`](Self::kinds_in), but returns the subset that one plan uses.
+    fn select(&self, phases: &[Phase], rng: &mut SmallRng) -> Vec<Kind> {
+        let mut kinds = self.kinds_in(phases);
+        kinds.retain(|_| self.uses_all_faults || rng.random_bool(KIND_PROBABILITY));
         kinds
-            .filter(|kind| {
-                !is_final_scenario(*kind) && *kind != Kind::Order && !needs_healed_cluster(kind)
-            })
-            .collect()
     }
 }
 
-/// Returns whether `kind` is a scenario that only runs at the end, on the healed cluster.
-fn is_final_scenario(kind: Kind) -> bool {
-    let last = [Kind::Recover, Kind::OlderDisk, Kind::CopiedDisk, Kind::ReturningDisk];
-    last.contains(&kind) || Kind::ENDINGS.contains(&kind)
-}
+/// The share of plans that use a given kind of fault, and the share that have an ending.
+const KIND_PROBABILITY: f64 = 0.3;
+const ENDING_PROBABILITY: f64 = 0.6;
 
 /// The maximum cluster size, which is larger than clusters are in practice.
 const NODES_MAX: u64 = 9;
@@ -215,6 +183,11 @@ const DURATION_MAX: Duration = Duration::from_hours(1);
 
 const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
+}
+
+/// Picks one of `choices`, which must not be empty.
+pub(crate) fn one_of<T: Copy, const N: usize>(rng: &mut SmallRng, choices: [T; N]) -> T {
+    *choices.choose(rng).expect("invariant: there is a choice")
 }
 
 impl Plan {
@@ -249,19 +222,21 @@ impl Plan {
             clients: rng.random_range(1..=constraints.clients.max(1)),
             operations: rng.random_range(if high_load { 100..250 } else { 20..80 }),
             think: millis(rng.random_range(if high_load { 1..30 } else { 50..600 })),
-            keyed: *[0, 0, 3].choose(rng).unwrap_or(&0),
+            keyed: one_of(rng, [0, 0, 3]),
             active: constraints.active,
             limits,
             links: Links {
                 delay: Duration::from_micros(100)..millis(rng.random_range(1..12)),
-                loss: *[0.0, 0.0, 0.002].choose(rng).unwrap_or(&0.0),
-                duplicate: *[0.0, 0.01].choose(rng).unwrap_or(&0.0),
+                loss: one_of(rng, [0.0, 0.0, 0.002]),
+                duplicate: one_of(rng, [0.0, 0.01]),
                 late: false,
             },
-            sync: Duration::from_micros(50)..*fsync_latencies.choose(rng).unwrap_or(&millis(1)),
+            sync: Duration::from_micros(50)..one_of(rng, fsync_latencies),
             shuffle: rng.random_bool(0.5),
             steps: Vec::new(),
             after_healing: Vec::new(),
+            ending: None,
+            starts_on_old_version: false,
             watched: false,
             prefers: [].into(),
             cancels: false,
@@ -274,150 +249,63 @@ impl Plan {
         }
 
         plan.generate_faults(rng, constraints);
-        // A separate stream, so that adding a fault kind does not change which seeds cancel.
-        plan.cancels =
-            !plan.steps.is_empty() && SmallRng::seed_from_u64(seed ^ 0x6361_6e63).random_bool(0.3);
+        plan.cancels = !plan.steps.is_empty() && rng.random_bool(0.3);
         plan
     }
 
     fn generate_faults(&mut self, rng: &mut SmallRng, constraints: &PlanConstraints) {
-        let mut selected = constraints.faults.clone();
-        let is_later =
-            |kind: &Kind| constraints.mode == Mode::Eventual && Kind::EVENTUAL_LATER.contains(kind);
-        let drawn_later = |kind: &Kind| {
-            is_final_scenario(*kind)
-                || [Kind::Refusal, Kind::Order, Kind::RareBranches].contains(kind)
-                || is_later(kind)
-        };
-        selected.retain(|kind| {
-            !drawn_later(kind) && (constraints.uses_all_faults || rng.random_bool(0.3))
-        });
-        self.schedule_faults(&selected, rng, constraints);
-
-        let runs_after_heal = |kind: &&Kind| constraints.faults.contains(kind) && !is_later(kind);
-        for kind in Kind::CALM.iter().filter(runs_after_heal) {
-            if rng.random_bool(if constraints.uses_all_faults && *kind == Kind::Recover {
-                1.0
-            } else {
-                0.3
-            }) {
-                self.after_healing.push(kind.draw(rng, self.nodes));
-            }
-        }
-
-        // The order of the draws matters. Add new fault kinds at the end, so that existing seeds
-        // keep their faults and still reproduce the same failures.
-        let mut final_scenarios = constraints.faults.clone();
-        final_scenarios.retain(|kind| Kind::ENDINGS.contains(kind));
-        if self.nodes >= 3
-            && !self.after_healing.contains(&Fault::Recover)
-            && (constraints.uses_all_faults || rng.random_bool(0.5))
-            && let Some(kind) = final_scenarios.choose(rng)
-        {
-            self.after_healing.push(kind.draw(rng, self.nodes));
-        }
-
-        if constraints.faults.contains(&Kind::Refusal)
-            && (constraints.uses_all_faults || rng.random_bool(0.3))
-        {
-            self.schedule_faults(&[Kind::Refusal], rng, constraints);
-            self.steps.sort_by_key(|step| step.at);
-        }
-
-        for kind in Kind::EVENTUAL_LATER.iter().filter(|kind| is_later(kind)) {
-            if !constraints.faults.contains(kind)
-                || !(constraints.uses_all_faults || rng.random_bool(0.3))
-            {
-                continue;
-            }
-            match kind {
-                Kind::Upgrade => self.schedule_faults(&[Kind::Upgrade], rng, constraints),
-                kind => self.after_healing.push(kind.draw(rng, self.nodes)),
-            }
+        let kinds = constraints.select(&[Phase::Safety, Phase::SafetyAndLiveness], rng);
+        self.schedule_faults(&kinds, rng, constraints);
+        for kind in constraints.select(&[Phase::Overlay], rng) {
+            self.schedule_overlay(kind, rng);
         }
         self.steps.sort_by_key(|step| step.at);
 
-        // Drop scenarios that cannot run under this plan. They would be reported as coverage gaps.
-        let nodes = self.nodes;
-        let has_steady_clocks = self.has_steady_clocks();
-        self.after_healing.retain(|fault| match fault.kind() {
-            Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
-            Kind::RemoveBoth | Kind::Close => nodes >= 3,
-            Kind::WrongStart => nodes >= 3 && has_steady_clocks,
-            _ => true,
-        });
+        let mut operations = constraints.kinds_in(&[Phase::SafetyAndLiveness]);
+        operations.retain(|_| rng.random_bool(KIND_PROBABILITY));
+        operations.extend(constraints.select(&[Phase::Liveness], rng));
+        self.after_healing = operations.iter().map(|kind| kind.draw(rng, self.nodes)).collect();
 
-        if self.allows_operator_scenario(constraints) {
-            self.after_healing.extend(generate_operator_actions(rng));
-        }
-
-        if constraints.faults.contains(&Kind::RareBranches)
-            && (constraints.uses_all_faults || rng.random_bool(0.3))
-        {
-            self.schedule_faults(&[Kind::RareBranches], rng, constraints);
-            self.steps.sort_by_key(|step| step.at);
-        }
-
-        if constraints.faults.contains(&Kind::Order) && !constraints.uses_all_faults {
-            self.generate_leader_preferences_and_actions(rng);
+        // All endings but a forced recovery need a majority beside their target.
+        let mut endings = constraints.kinds_in(&[Phase::Ending]);
+        endings.retain(|kind| self.nodes >= 3 || *kind == Kind::Recover);
+        if constraints.uses_all_faults || rng.random_bool(ENDING_PROBABILITY) {
+            self.ending = endings.choose(rng).map(|kind| kind.draw(rng, self.nodes));
         }
     }
 
-    /// Draws preferred leaders. If the plan ends with random admin operations, may also insert a
-    /// learner addition and a pair of conditional removals.
-    fn generate_leader_preferences_and_actions(&mut self, rng: &mut SmallRng) {
-        let nodes = self.nodes;
-        let chosen_node = rng.random_range(1..=self.nodes);
-        match rng.random_range(0..8) {
-            0 | 1 => self.prefers.extend((1..=nodes).map(|node| (node, chosen_node))),
-            2 => self.prefers.extend((1..=nodes).map(|node| (node, node % nodes + 1))),
-            _ => {}
-        }
-        let Some(first) = self.after_healing.iter().position(|fault| fault.kind() == Kind::Order)
-        else {
-            return;
-        };
-        for action in [OperatorAction::AddReader, OperatorAction::RemoveTwo(chosen_node)] {
-            if rng.random_bool(0.35) {
-                self.after_healing.insert(
-                    rng.random_range(first..self.after_healing.len()),
-                    Fault::Order { order: action, hurry: false },
-                );
-            }
-        }
-    }
-
-    /// Returns whether the run may end with a random sequence of admin operations.
-    pub(crate) fn allows_operator_scenario(&self, constraints: &PlanConstraints) -> bool {
-        let has_final_scenario =
-            self.after_healing.iter().any(|fault| is_final_scenario(fault.kind()));
-        constraints.faults.contains(&Kind::Order) && self.nodes >= 3 && !has_final_scenario
-    }
-
-    /// Returns whether the cluster must start on the old application version.
-    pub(crate) fn needs_old_version(&self) -> bool {
-        let is_rollback =
-            |fault: &Fault| matches!(fault, Fault::Order { order: OperatorAction::GoBack(_), .. });
-        self.kinds().any(|kind| kind == Kind::Upgrade) || self.after_healing.iter().any(is_rollback)
-    }
-
-    /// Schedules random faults of the `selected` kinds throughout the safety phase.
+    /// Schedules random faults of the given `kinds` throughout the safety phase.
     fn schedule_faults(
         &mut self,
-        selected: &[Kind],
+        kinds: &[Kind],
         rng: &mut SmallRng,
         constraints: &PlanConstraints,
     ) {
         let mut at = millis(rng.random_range(200..1_500));
         let interval_ms = if constraints.uses_all_faults { 400..1_600 } else { 500..4_000 };
         while at + millis(500) < self.active
-            && let Some(kind) = selected.choose(rng)
+            && let Some(kind) = kinds.choose(rng)
         {
-            let remaining = self.active - at;
-            let duration = millis(rng.random_range(50..4_000)).min(remaining);
-            self.steps.push(Step { at, lasting: duration, fault: kind.draw(rng, self.nodes) });
+            let lasting = millis(rng.random_range(50..4_000)).min(self.active - at);
+            self.steps.push(Step { at, lasting, fault: kind.draw(rng, self.nodes) });
             at += millis(rng.random_range(interval_ms.clone()));
         }
+    }
+
+    /// Schedules faults of one kind, which do not overlap each other. Most are long enough for a
+    /// slow leader to transfer its leadership.
+    fn schedule_overlay(&mut self, kind: Kind, rng: &mut SmallRng) {
+        let mut at = millis(rng.random_range(200..1_500));
+        while at < self.active {
+            let lasting = millis(rng.random_range(500..8_000)).min(self.active - at);
+            self.steps.push(Step { at, lasting, fault: kind.draw(rng, self.nodes) });
+            at += lasting + millis(rng.random_range(500..4_000));
+        }
+    }
+
+    /// Returns whether the cluster must start on the old application version.
+    pub(crate) fn needs_old_version(&self) -> bool {
+        self.starts_on_old_version || self.kinds().any(|kind| kind == Kind::Upgrade)
     }
 
     /// Validates the plan. Generated plans are always valid, but a plan file may have been edited.
@@ -431,7 +319,6 @@ impl Plan {
             Fault::ClockRate(_, rate) => (0.01..=100.0).contains(&rate),
             _ => true,
         };
-        let faults = || self.steps.iter().map(|step| &step.fault).chain(&self.after_healing);
 
         let rules = [
             ((1..=NODES_MAX).contains(&self.nodes), "`nodes` must be between 1 and 9"),
@@ -447,7 +334,7 @@ impl Plan {
             ),
             (is_probability(self.links.loss), "`links.loss` must be between 0 and 1"),
             (is_probability(self.links.duplicate), "`links.duplicate` must be between 0 and 1"),
-            (faults().all(is_in_range), "a fault's probability or rate is out of range"),
+            (self.faults().all(is_in_range), "a fault's probability or rate is out of range"),
             (
                 self.steps.iter().all(|s| s.at <= DURATION_MAX && s.lasting <= DURATION_MAX),
                 "a step's `at` and `lasting` must not exceed one hour",
@@ -471,7 +358,11 @@ impl Plan {
 
     /// Returns the kind of every fault in the plan, including duplicates.
     pub fn kinds(&self) -> impl Iterator<Item = Kind> {
-        self.steps.iter().map(|step| &step.fault).chain(&self.after_healing).map(Fault::kind)
+        self.faults().map(Fault::kind)
+    }
+
+    fn faults(&self) -> impl Iterator<Item = &Fault> {
+        self.steps.iter().map(|step| &step.fault).chain(&self.after_healing).chain(&self.ending)
     }
 
     /// Returns whether no monotonic clock drifts or jumps. Wall clocks may still be wrong.
@@ -503,22 +394,20 @@ impl Plan {
 
 impl Limits {
     fn random(rng: &mut SmallRng) -> Self {
-        let heartbeat = millis(*[50, 100, 100, 200].choose(rng).unwrap_or(&100));
+        let heartbeat = millis(one_of(rng, [50, 100, 100, 200]));
         let start = heartbeat * rng.random_range(3..6);
-        let one_of = |rng: &mut SmallRng, choice: &[u64]| *choice.choose(rng).unwrap_or(&1);
         Self {
             heartbeat,
             election_timeout: start..start + millis(rng.random_range(50..400)),
             request_timeout: millis(rng.random_range(2_000..6_000)),
-            append_timeout: millis(one_of(rng, &[200, 500, 2_000])),
-            snapshot_entries: one_of(rng, &[5, 20, 60, 1_000]),
-            log_keep_entries: one_of(rng, &[0, 4, 30]),
-            sessions_max: one_of(rng, &[3, 8, 1_000]),
-            keys_max: one_of(rng, &[50, 1_000]),
-            append_entries_max: one_of(rng, &[1, 8, 4_096]),
-            snapshot_chunk_bytes: usize::try_from(one_of(rng, &[256, 1_024, 1 << 20]))
-                .unwrap_or(1_024),
-            in_flight_max: usize::try_from(one_of(rng, &[2, 64, 4_096])).unwrap_or(64),
+            append_timeout: millis(one_of(rng, [200, 500, 2_000])),
+            snapshot_entries: one_of(rng, [5, 20, 60, 1_000]),
+            log_keep_entries: one_of(rng, [0, 4, 30]),
+            sessions_max: one_of(rng, [3, 8, 1_000]),
+            keys_max: one_of(rng, [50, 1_000]),
+            append_entries_max: one_of(rng, [1, 8, 4_096]),
+            snapshot_chunk_bytes: one_of(rng, [256, 1_024, 1 << 20]),
+            in_flight_max: one_of(rng, [2, 64, 4_096]),
         }
     }
 }
@@ -537,25 +426,26 @@ mod tests {
         assert_eq!(serde_json::from_str::<Plan>(&json).unwrap(), plan);
     }
 
-    /// A seed that once found a bug must still reproduce it after fault kinds are added.
     #[test]
-    fn new_fault_kinds_do_not_change_existing_seeds() {
-        let newer = |kind: Kind| {
-            [Kind::Refusal, Kind::Order, Kind::RareBranches].contains(&kind)
-                || Kind::ENDINGS.contains(&kind)
-        };
-        let mut old_constraints = PlanConstraints::default();
-        old_constraints.faults.retain(|kind| !newer(*kind));
-        let mut endings = 0;
-        for seed in 0..200 {
-            let mut plan = Plan::draw(seed, &PlanConstraints::default());
-            endings += plan.after_healing.iter().filter(|fault| newer(fault.kind())).count();
-            plan.steps.retain(|step| !newer(step.fault.kind()));
-            plan.after_healing.retain(|fault| !newer(fault.kind()));
-            plan.prefers.clear();
-            assert_eq!(plan, Plan::draw(seed, &old_constraints), "{seed}");
+    fn every_kind_is_planned_in_each_mode_that_supports_it() {
+        for mode in [Mode::Strong, Mode::Eventual] {
+            let constraints = PlanConstraints::of(mode);
+            let plans = Vec::from_iter((0..200).map(|seed| Plan::draw(seed, &constraints)));
+            for kind in Kind::ALL {
+                let is_planned = plans.iter().flat_map(Plan::kinds).any(|it| it == *kind);
+                assert_eq!(is_planned, kind.phase(mode) != Phase::Never, "{kind} in {mode} mode");
+            }
         }
-        assert!(endings > 20, "{endings}");
+    }
+
+    #[test]
+    fn each_requested_ending_gets_its_turn() {
+        let faults = vec![Kind::Recover, Kind::SplitBrain];
+        let constraints =
+            PlanConstraints { faults, uses_all_faults: true, ..PlanConstraints::default() };
+        let endings = (0..20).filter_map(|seed| Plan::draw(seed, &constraints).ending);
+        let kinds = std::collections::BTreeSet::from_iter(endings.map(|fault| fault.kind()));
+        assert_eq!(Vec::from_iter(kinds), constraints.faults);
     }
 
     /// Evicting a key before its retry arrives would apply the command twice, and fail the run

@@ -53,6 +53,7 @@ impl<F: Fn(&Plan) -> bool> Shrinker<F> {
     }
 
     fn drop_steps(&mut self) {
+        self.try_change(|plan| plan.ending = None);
         self.try_change(|plan| plan.after_healing.clear());
         for index in (0..self.best.after_healing.len()).rev() {
             self.try_change(|plan| drop(plan.after_healing.drain(index..=index)));
@@ -72,6 +73,7 @@ impl<F: Fn(&Plan) -> bool> Shrinker<F> {
 
     fn reduce_parameters(&mut self) {
         self.try_change(|plan| plan.cancels = false);
+        self.try_change(|plan| plan.starts_on_old_version = false);
         let end = self.best.steps.iter().map(|step| step.at + step.lasting).max();
         self.try_change(|plan| plan.active = end.unwrap_or_default() + Duration::from_secs(1));
         while self.try_change(|plan| plan.clients = (plan.clients / 2).max(1)) {}
@@ -119,7 +121,7 @@ mod tests {
         let small = shrink(&Plan { clients: 6, ..plan }, 500, fails);
         assert_eq!(small.steps.len(), 1);
         assert_eq!((small.clients, small.nodes, small.operations), (3, 1, 1));
-        assert!(small.after_healing.is_empty());
+        assert!(small.after_healing.is_empty() && small.ending.is_none());
         assert!(fails(&small));
     }
 

@@ -1,4 +1,4 @@
-//! Variations: mutated plans for coverage-guided sweeps. The `corpus` chooses which to run.
+//! Variations: mutated plans for coverage-guided sweeps. The lab chooses which to run.
 //!
 //! A variation's seed encodes its mutations in 19 decimal digits: a 9, six digits for the root
 //! seed, and two for each of up to six mutations. For example, 9000123040700000000 is seed 123 with
@@ -12,11 +12,9 @@
 //! - Mutations add only faults that the [`PlanConstraints`] allows, and added steps end within the
 //!   safety phase.
 
-use std::time::Duration;
-
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
-use super::{Plan, PlanConstraints, Step, fault::Kind};
+use super::{Phase, Plan, PlanConstraints, Step, millis};
 
 /// The lowest seed that encodes a variation.
 const VARIATION_BASE: u64 = 9_000_000_000_000_000_000;
@@ -52,25 +50,24 @@ pub(crate) fn of(seed: u64, mutation: u64) -> Option<u64> {
     (1..100).contains(&mutation).then(|| seed + mutation * free_slot)
 }
 
+/// Returns a random number generator for each mutation that `seed` encodes.
+pub(crate) fn mutations(seed: u64) -> impl Iterator<Item = SmallRng> {
+    mutation_slots()
+        .filter(move |slot| is_variation(seed) && !(seed / slot).is_multiple_of(100))
+        .map(move |slot| SmallRng::seed_from_u64(seed - seed % slot))
+}
+
 /// Applies the mutations encoded in `seed` to the plan of its root seed.
-pub(crate) fn apply(seed: u64, mut plan: Plan, constraints: &PlanConstraints) -> Plan {
-    for slot in
-        mutation_slots().filter(|slot| is_variation(seed) && !(seed / slot).is_multiple_of(100))
-    {
-        mutate(&mut plan, &mut SmallRng::seed_from_u64(seed - seed % slot), constraints);
+pub(super) fn apply(seed: u64, mut plan: Plan, constraints: &PlanConstraints) -> Plan {
+    for mut rng in mutations(seed) {
+        mutate(&mut plan, &mut rng, constraints);
     }
     Plan { seed, ..plan }
 }
 
-/// Inserts either one admin operation, or up to four faults close to existing ones so that they
-/// overlap.
+/// Inserts up to four faults close to existing ones, so that they overlap.
 fn mutate(plan: &mut Plan, rng: &mut SmallRng, constraints: &PlanConstraints) {
-    let first_action = plan.after_healing.iter().position(|fault| fault.kind() == Kind::Order);
-    let kinds = constraints.safety_phase_kinds();
-    if let Some(first) = first_action.filter(|_| kinds.is_empty() || rng.random_bool(0.4)) {
-        let at = rng.random_range(first..=plan.after_healing.len());
-        return plan.after_healing.insert(at, Kind::Order.draw(rng, plan.nodes));
-    }
+    let kinds = constraints.kinds_in(&[Phase::Safety, Phase::Overlay, Phase::SafetyAndLiveness]);
     for _ in 0..rng.random_range(1..=4) {
         let Some(kind) = kinds.choose(rng) else { return };
         let fault = kind.draw(rng, plan.nodes);
@@ -84,10 +81,6 @@ fn mutate(plan: &mut Plan, rng: &mut SmallRng, constraints: &PlanConstraints) {
         plan.steps.push(Step { at, lasting: duration, fault });
     }
     plan.steps.sort_by_key(|step| step.at);
-}
-
-const fn millis(n: u64) -> Duration {
-    Duration::from_millis(n)
 }
 
 #[cfg(test)]

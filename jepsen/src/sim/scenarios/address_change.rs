@@ -110,6 +110,6 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     )
     .await?;
 
-    world::reach(fault.kind().reached());
+    world::reach(fault.kind().coverage_point());
     Ok(())
 }

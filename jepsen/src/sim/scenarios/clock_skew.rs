@@ -10,6 +10,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use super::{
@@ -18,12 +20,14 @@ use super::{
 };
 use crate::{
     generator::Suite,
+    machine::Workbench,
     sim::{
         Host, SimRuntime,
         client::Clients,
         cluster::Cluster,
         invariants::liveness::wait_for_write_via,
-        plan::FaultTarget,
+        plan::{FaultTarget, Plan, one_of},
+        scenarios::{Run, Scenario, Steps, eventual::notices, registry::ScenarioKind},
         world::{self, runtime::EPOCH},
     },
 };
@@ -31,12 +35,36 @@ use crate::{
 /// The tolerated timestamp error. Nodes do not correct timestamps that are less than 10 s ahead.
 const TIMESTAMP_ERROR_MAX: Duration = Duration::from_secs(12);
 
+/// The node with the wrong clock, and how far ahead that is at its restart.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct WrongStart(FaultTarget, Duration);
+
+impl Scenario<Workbench> for WrongStart {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        let seconds = one_of(rng, [60, 86_400, 300 * 86_400, 80 * 365 * 86_400]);
+        let target = FaultTarget::draw(rng, plan.nodes);
+        (plan.nodes >= 3 && plan.has_steady_clocks())
+            .then_some(Self(target, Duration::from_secs(seconds)))
+    }
+
+    fn configure(&self, cluster: &Cluster<Workbench>) {
+        cluster.expect_wrong_wall_clocks();
+    }
+
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            notices::collect_all(run).await;
+            run_scenario(&run.cluster, &run.suite, &mut run.clients, self.0, self.1).await
+        })
+    }
+}
+
 /// Isolates a node whose wall clock is an hour behind, and then restarts it with a clock that is
 /// fast by `ahead`.
 ///
 /// # Errors
 /// Describes the guarantee that was violated, or the step that timed out.
-pub(crate) async fn run_scenario<S: StateMachine>(
+async fn run_scenario<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     suite: &Suite<S>,
     clients: &mut Clients<S>,
@@ -79,7 +107,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             "all clocks have been corrected, but a command's timestamp is still off by {timestamp_error:?}"
         ));
     }
-    world::reach("fault: wrong-start");
+    world::reach(ScenarioKind::WrongStart.coverage_point());
     wait_for_convergence(cluster).await
 }
 

@@ -8,26 +8,49 @@
 
 use std::{sync::Arc, time::Duration};
 
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 use sixbells::{Error, StateMachine, runtime::AsyncRuntime};
 
 use super::disk_swap::{isolate, wait_for_convergence};
-use crate::sim::{
-    Host, SimRuntime,
-    cluster::{Cluster, process::RunningNode},
-    invariants::liveness::eventually,
-    nemesis::resolve_target,
-    plan::FaultTarget,
-    world,
+use crate::{
+    machine::Workbench,
+    sim::{
+        Host, SimRuntime,
+        cluster::{Cluster, process::RunningNode},
+        invariants::liveness::eventually,
+        nemesis::resolve_target,
+        plan::{FaultTarget, Plan},
+        scenarios::{Run, Scenario, Steps, eventual::notices, registry::ScenarioKind},
+        world,
+    },
 };
 
 /// The delay before a removal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Isolates a node. Each side then tries to remove a member of the other side.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RemoveBoth(FaultTarget);
+
+impl Scenario<Workbench> for RemoveBoth {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        (plan.nodes >= 3).then(|| Self(FaultTarget::draw(rng, plan.nodes)))
+    }
+
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            notices::collect_all(run).await;
+            run_scenario(&run.cluster, self.0).await
+        })
+    }
+}
+
 /// Runs the scenario. Does nothing with fewer than three nodes.
 ///
 /// # Errors
 /// Describes the guarantee that was violated, or the step that timed out.
-pub(crate) async fn run_scenario<S: StateMachine>(
+async fn run_scenario<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     fault_target: FaultTarget,
 ) -> Result<(), String> {
@@ -58,7 +81,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 
     cluster.retire(node);
     add_new_node(cluster, other).await?;
-    world::reach("fault: remove-both");
+    world::reach(ScenarioKind::RemoveBoth.coverage_point());
     wait_for_convergence(cluster).await
 }
 

@@ -2,12 +2,10 @@
 //!
 //! Such a kill loses nothing by itself, but the next process finds changes that are not durable yet.
 //! A power loss therefore follows each kill, and exposes a node that has relied on them.
-//!
-//! A [`DiskFaultPlan`] complements the exhaustive [`Plan`], and has its own random stream.
 
 use std::{sync::Arc, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use sixbells::{Mode, StateMachine, runtime::AsyncRuntime};
 
@@ -21,7 +19,8 @@ use crate::{
             convergence::strong_members,
             liveness::{eventually, wait_for_write},
         },
-        plan::{Plan, variation},
+        plan::Plan,
+        scenarios::{Run, Scenario, Steps},
         world,
     },
 };
@@ -31,8 +30,7 @@ const DOWNTIME: Duration = Duration::from_millis(200);
 
 /// When and where the faults strike.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct DiskFaultPlan {
+pub(crate) struct DiskFaults {
     /// A node that is killed during its first start, and after how many disk operations.
     first_start: Option<(Host, u32)>,
     /// Whether the run begins with a follower that needs a snapshot which no member can read.
@@ -60,14 +58,8 @@ enum DiskFault {
     StartupReadErrorAfter(u32),
 }
 
-impl DiskFaultPlan {
-    /// Generates faults for about a quarter of the plans.
-    pub(crate) fn draw(plan: &Plan) -> Option<Self> {
-        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x6469_736b);
-        if !rng.random_ratio(1, 4) {
-            return None;
-        }
-
+impl<S: StateMachine> Scenario<S> for DiskFaults {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
         let mut steps = Vec::new();
         let first_start = rng
             .random_bool(0.5)
@@ -96,8 +88,8 @@ impl DiskFaultPlan {
         Some(Self { first_start, unreadable_snapshots, steps })
     }
 
-    /// Schedules the kill of a first start. No node may have started yet.
-    pub(crate) fn configure<S: StateMachine>(&self, cluster: &Cluster<S>) {
+    /// Schedules the kill of a first start.
+    fn configure(&self, cluster: &Cluster<S>) {
         if let Some((node, operations)) = self.first_start
             && let Some(disk) = cluster.disk(node)
         {
@@ -105,32 +97,29 @@ impl DiskFaultPlan {
         }
     }
 
-    /// Runs the part that precedes the safety phase, and leaves every node running.
-    pub(crate) async fn run_opening<S: StateMachine>(
-        &self,
-        cluster: &Arc<Cluster<S>>,
-        suite: &Suite<S>,
-        clients: &mut Clients<S>,
-    ) -> Result<(), String> {
-        // The other opening scenarios do not expect a kill that is still pending.
-        cluster.heal();
-        let is_running = |node| cluster.is_up(node) && world::is_alive(node);
-        eventually("a node that was killed during its first start is still down", async || {
-            cluster.active_nodes().into_iter().all(is_running).then_some(())
-        })
-        .await?;
+    fn before_faults<'a>(&'a self, run: &'a mut Run<S>) -> Steps<'a> {
+        let Run { cluster, suite, clients, .. } = run;
+        Box::pin(async move {
+            // The other scenarios do not expect a kill that is still pending.
+            cluster.heal();
+            let is_running = |node| cluster.is_up(node) && world::is_alive(node);
+            eventually("a node that was killed during its first start is still down", async || {
+                cluster.active_nodes().into_iter().all(is_running).then_some(())
+            })
+            .await?;
 
-        // The scenario needs writes, and the old application version refuses those of some workloads.
-        let can_write = cluster.outdated_nodes().is_empty();
-        if self.unreadable_snapshots && cluster.initial_size() >= 3 && can_write {
-            catch_up_despite_unreadable_snapshots(cluster, suite, clients).await?;
-        }
-        Ok(())
+            // The scenario needs writes, and the old application version refuses those of some workloads.
+            let can_write = cluster.outdated_nodes().is_empty();
+            if self.unreadable_snapshots && cluster.initial_size() >= 3 && can_write {
+                catch_up_despite_unreadable_snapshots(cluster, suite, clients).await?;
+            }
+            Ok(())
+        })
     }
 
-    /// Injects the steps in the background, during a safety phase that starts now and lasts `active`.
-    pub(crate) fn spawn<S: StateMachine>(&self, cluster: &Arc<Cluster<S>>, active: Duration) {
-        let cluster = cluster.clone();
+    fn spawn(&self, run: &mut Run<S>) {
+        let cluster = run.cluster.clone();
+        let active = run.plan.active;
         let steps = self.steps.clone();
         let start = world::now();
         world::spawn_on(world::HARNESS, async move {

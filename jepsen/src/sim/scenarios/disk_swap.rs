@@ -9,25 +9,27 @@
 
 use std::{sync::Arc, time::Duration};
 
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 use sixbells::{ErrorCode, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use crate::{
-    generator::Suite,
+    machine::Workbench,
     nemesis::Link,
     sim::{
         Host, SimRuntime,
-        client::Clients,
         cluster::{
             Cluster, address,
-            process::{NodeExit, RunningNode, StartOptions, environment},
+            process::{NodeExit, StartOptions, environment, starter},
         },
         invariants::{
             convergence,
             liveness::{eventually, wait_for_write_via},
         },
         nemesis::resolve_target,
-        plan::{Fault, FaultTarget},
+        plan::{FaultTarget, Plan},
+        scenarios::{Run, Scenario, Steps, eventual::notices, registry::ScenarioKind},
         world::{self, disk::SimDisk},
     },
 };
@@ -38,38 +40,21 @@ pub(super) const ROLLBACK_DOWNTIME: Duration = Duration::from_secs(3);
 /// The host that runs a cloned disk. No node or client uses this ID.
 pub(crate) const SPARE_HOST: Host = 900;
 
-/// Runs the scenario for `fault`. Does nothing for other fault kinds, or with a single node.
-///
-/// # Errors
-/// Describes the guarantee that was violated, or the step that timed out.
-pub(crate) async fn run_scenario<S: StateMachine>(
-    cluster: &Arc<Cluster<S>>,
-    suite: &Suite<S>,
-    clients: &mut Clients<S>,
-    fault: &Fault,
-) -> Result<(), String> {
-    let (Fault::OlderDisk(fault_target)
-    | Fault::CopiedDisk(fault_target)
-    | Fault::ReturningDisk(fault_target)) = *fault
-    else {
-        return Ok(());
-    };
-    let fault_target = match fault_target {
-        FaultTarget::Leader => FaultTarget::Follower(0),
-        fault_target => fault_target,
-    };
-    let Some((node, disk)) =
-        resolve_target(cluster, fault_target).and_then(|n| Some((n, cluster.disk(n)?)))
-    else {
-        return Ok(());
-    };
-    if cluster.initial_size() < 2 {
-        return Ok(());
+/// Rolls a node's disk back to an older copy.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct OlderDisk(FaultTarget);
+
+impl Scenario<Workbench> for OlderDisk {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        (plan.nodes >= 2).then(|| Self(FaultTarget::draw(rng, plan.nodes)))
     }
 
-    let copy = disk.copy();
-    match fault {
-        Fault::OlderDisk(_) => {
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            let Some((node, disk)) = prepare(run, self.0).await else { return Ok(()) };
+            let Run { cluster, suite, clients, final_state, .. } = run;
+            let earlier_operations = clients.operation_numbers();
+            let copy = disk.copy();
             restart_with_disk(cluster, node, disk).await;
 
             // Accept a write that no peer has yet, so that the shutdown has to hand it over.
@@ -86,16 +71,63 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             restart_with_disk(cluster, node, copy).await;
             wait_for_write_via(suite, clients, &[node]).await?;
             cluster.network.mend(&cut);
-        }
-        Fault::CopiedDisk(_) => check_clone_stops(cluster, node, copy).await?,
-        _ => {
-            check_empty_disk_is_refused(cluster, node).await?;
-            wait_for_write_via(suite, clients, &[node]).await?;
-        }
+
+            // The copy was made of a converged disk, and only its node has accepted writes since.
+            final_state.rolled_back.extend(&clients.operation_numbers() - &earlier_operations);
+            finish(cluster, ScenarioKind::OlderDisk).await
+        })
+    }
+}
+
+/// Starts a clone of a node's disk on another host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CopiedDisk(FaultTarget);
+
+impl Scenario<Workbench> for CopiedDisk {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        (plan.nodes >= 2).then(|| Self(FaultTarget::draw(rng, plan.nodes)))
     }
 
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            let Some((node, disk)) = prepare(run, self.0).await else { return Ok(()) };
+            check_clone_stops(&run.cluster, node, disk.copy()).await?;
+            finish(&run.cluster, ScenarioKind::CopiedDisk).await
+        })
+    }
+}
+
+/// Restarts a node on an empty disk, which must be refused, and then gives it its own disk back.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReturningDisk(FaultTarget);
+
+impl Scenario<Workbench> for ReturningDisk {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        (plan.nodes >= 2).then(|| Self(FaultTarget::draw(rng, plan.nodes)))
+    }
+
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            let Some((node, _)) = prepare(run, self.0).await else { return Ok(()) };
+            check_empty_disk_is_refused(&run.cluster, node).await?;
+            wait_for_write_via(&run.suite, &mut run.clients, &[node]).await?;
+            finish(&run.cluster, ScenarioKind::ReturningDisk).await
+        })
+    }
+}
+
+/// Collects the notices that a replaced disk would lose, and returns the target with its disk.
+/// Returns `None` for a cluster of one node.
+async fn prepare(run: &mut Run<Workbench>, target: FaultTarget) -> Option<(Host, SimDisk)> {
+    notices::collect_all(run).await;
+    let target = if target == FaultTarget::Leader { FaultTarget::Follower(0) } else { target };
+    let node = resolve_target(&run.cluster, target).filter(|_| run.plan.nodes >= 2)?;
+    Some((node, run.cluster.disk(node)?))
+}
+
+async fn finish(cluster: &Arc<Cluster<Workbench>>, kind: ScenarioKind) -> Result<(), String> {
     wait_for_convergence(cluster).await?;
-    world::reach(fault.kind().reached());
+    world::reach(kind.coverage_point());
     Ok(())
 }
 
@@ -194,7 +226,7 @@ pub(crate) fn start_clone<S: StateMachine>(
         let reason = match environment(SPARE_HOST, clone_addr, copy, network, None) {
             Err(error) => NodeExit::StartFailed(error),
             Ok(environment) => {
-                match RunningNode::<S>::start(options, environment, shared_cluster.mode()).await {
+                match starter::<S, S>(shared_cluster.mode())(options, environment).await {
                     Err(error) => NodeExit::StartFailed(error),
                     Ok(running) => running.wait_for_exit().await,
                 }

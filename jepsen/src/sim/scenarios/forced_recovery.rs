@@ -11,7 +11,6 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 
 use sixbells::StateMachine;
 
-use super::volumes::wait_for_full_tolerance;
 use crate::{
     generator::Suite,
     sim::{
@@ -21,6 +20,7 @@ use crate::{
         invariants::{
             convergence::strong_members,
             liveness::{eventually, wait_for_write},
+            membership::wait_for_full_tolerance,
         },
         plan::Kind,
         world,
@@ -92,7 +92,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     .await?;
 
     world::reach("a forced recovery completed");
-    world::reach(Kind::Recover.reached());
+    world::reach(Kind::Recover.coverage_point());
     Ok(())
 }
 

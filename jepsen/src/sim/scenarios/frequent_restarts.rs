@@ -10,7 +10,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sixbells::{Error, Mode, runtime::AsyncRuntime};
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
+use sixbells::{Error, runtime::AsyncRuntime};
 
 use super::slow_member::wait_until_all_ready;
 use crate::{
@@ -21,6 +23,7 @@ use crate::{
         client::Clients,
         cluster::Cluster,
         plan::{Plan, RoutingPolicy},
+        scenarios::{Run, Scenario, Steps},
         world,
     },
 };
@@ -38,13 +41,33 @@ const ROUND_TIME_MIN: Duration = Duration::from_secs(5);
 /// The first process ID that these calls use in the history.
 const PROCESS_ID_BASE: u64 = 1 << 45;
 
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FrequentRestarts;
+
+impl Scenario<Workbench> for FrequentRestarts {
+    fn draw(plan: &mut Plan, _rng: &mut SmallRng) -> Option<Self> {
+        can_run(plan).then_some(Self)
+    }
+
+    fn before_faults<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            // Shrinking may have changed the plan.
+            if !can_run(&run.plan) {
+                return Ok(());
+            }
+            let result = run_scenario(&run.cluster, &mut run.clients).await;
+            result.map_err(|error| format!("with frequent restarts: {error}"))
+        })
+    }
+}
+
 /// Keys expire by cluster time, which follows the clocks.
-pub(crate) fn can_run(plan: &Plan) -> bool {
-    plan.mode == Mode::Strong && plan.has_steady_clocks() && !plan.needs_old_version()
+fn can_run(plan: &Plan) -> bool {
+    plan.has_steady_clocks() && !plan.needs_old_version()
 }
 
 /// Runs the scenario, and leaves the cluster healthy. An error describes the check that failed.
-pub(crate) async fn run_scenario(
+async fn run_scenario(
     cluster: &Arc<Cluster<Workbench>>,
     clients: &mut Clients<Workbench>,
 ) -> Result<(), String> {

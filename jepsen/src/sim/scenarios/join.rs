@@ -1,19 +1,18 @@
 //! Strong-mode scenario: a node joins through seeds during the safety phase, and is interrupted.
 //!
-//! Once all faults are healed, the node must become a voter without an operator's help. A
-//! [`JoinPlan`] complements the exhaustive [`Plan`], and has its own random stream.
+//! Once all faults are healed, the node must become a voter without an operator's help.
 
 use std::{sync::Arc, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
-use sixbells::{Mode, StateMachine, runtime::AsyncRuntime};
+use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use crate::sim::{
     Host, SimRuntime,
     cluster::Cluster,
-    invariants::liveness::eventually,
-    plan::{Kind, Plan, variation},
+    plan::Plan,
+    scenarios::{Run, Scenario},
     world,
 };
 
@@ -26,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// When a node starts to join, and what happens to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JoinPlan {
+pub(crate) struct Join {
     /// The start time, relative to the start of the safety phase.
     at: Duration,
     interruptions: Vec<Interruption>,
@@ -56,14 +55,8 @@ enum Crash {
     All,
 }
 
-impl JoinPlan {
-    /// Generates a join for about a third of the strong-mode plans.
-    pub(crate) fn draw(plan: &Plan) -> Option<Self> {
-        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x6a6f_696e);
-        if plan.mode != Mode::Strong || !rng.random_ratio(1, 3) {
-            return None;
-        }
-
+impl<S: StateMachine> Scenario<S> for Join {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
         let at = plan.active * rng.random_range(5..60) / 100;
         let mut interruptions: Vec<_> = (0..rng.random_range(1..=3))
             .map(|_| Interruption {
@@ -77,14 +70,16 @@ impl JoinPlan {
         Some(Self { at, interruptions })
     }
 
-    /// Runs the plan in the background, during a safety phase that starts now and lasts `active`.
-    pub(crate) fn spawn<S: StateMachine>(&self, cluster: &Arc<Cluster<S>>, active: Duration) {
-        let run = self.clone().run(cluster.clone());
+    fn spawn(&self, run: &mut Run<S>) {
+        let active = run.plan.active;
+        let join = self.clone().run(run.cluster.clone());
         world::spawn_on(world::HARNESS, async move {
-            let _ = SimRuntime::timeout(active, run).await;
+            let _ = SimRuntime::timeout(active, join).await;
         });
     }
+}
 
+impl Join {
     async fn run<S: StateMachine>(self, cluster: Arc<Cluster<S>>) {
         SimRuntime::sleep(self.at).await;
         let node = cluster.provision_next();
@@ -135,30 +130,4 @@ fn interrupt<S: StateMachine>(cluster: &Cluster<S>, node: Host, crash: Crash) {
     for victim in victims {
         cluster.power_off(victim, restart_at);
     }
-}
-
-/// Waits until the joining node, if any, is a voter, unless another fault has retired it.
-pub(crate) async fn wait_until_joined<S: StateMachine>(cluster: &Cluster<S>) -> Result<(), String> {
-    let Some(node) = *cluster.joiner() else { return Ok(()) };
-    // An operator's interrupted change stays unfinished until the operator repeats it.
-    let has_other_changes = cluster
-        .fault_kinds()
-        .any(|kind| matches!(kind, Kind::Add | Kind::Remove | Kind::LostDisk | Kind::Rot));
-
-    let has_joined = async || {
-        if !cluster.active_nodes().contains(&node) {
-            return Some(());
-        }
-        if cluster.status(node)?.voters.get(&node)?.addr != cluster.address_of(node) {
-            return None;
-        }
-        let why = cluster.ask(node, async |node| node.why().await).await?;
-        let is_finished = why.reports.iter().all(|report| report.changing_ms.is_none());
-        (is_finished || has_other_changes).then(|| world::reach("join: finished"))
-    };
-    eventually(&format!("node {node} has not finished joining"), has_joined).await?;
-
-    // Later scenarios give the node `peers`, or wipe it.
-    *cluster.joiner() = None;
-    Ok(())
 }

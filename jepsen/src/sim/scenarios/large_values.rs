@@ -4,14 +4,12 @@
 //! peers but cannot call them, and must soon reject writes. Finally, its disk is rolled back to a
 //! copy that was made while it ran. The [storage invariants](crate::sim::invariants) watch all of
 //! this, and the checks at the end of the run verify that no write was lost.
-//!
-//! The scenario has its own random stream, so it does not change the plan of a seed.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Mode, runtime::AsyncRuntime};
+use sixbells::{Config, runtime::AsyncRuntime};
 
 use super::{
     disk_swap::{ROLLBACK_DOWNTIME, wait_for_convergence},
@@ -24,13 +22,11 @@ use crate::{
         Host, SimRuntime,
         client::Clients,
         cluster::Cluster,
-        plan::{Plan, variation},
+        plan::Plan,
+        scenarios::{Run, Scenario, Steps},
         world,
     },
 };
-
-/// The share of eligible runs that include the scenario.
-const PROBABILITY: f64 = 0.2;
 
 const COMMAND_KIB: usize = 4;
 
@@ -47,28 +43,30 @@ pub(crate) struct LargeValues {
     node: Host,
 }
 
-impl LargeValues {
-    /// Chooses the scenario for some of the plans that can have it.
-    pub(crate) fn draw(plan: &Plan) -> Option<Self> {
-        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x006c_6172_6765);
-        let is_chosen = Self::can_run(plan) && rng.random_bool(PROBABILITY);
-        is_chosen.then(|| Self { node: rng.random_range(1..=plan.nodes) })
+impl Scenario<Workbench> for LargeValues {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        can_run(plan).then(|| Self { node: rng.random_range(1..=plan.nodes) })
     }
 
-    /// Larger clusters would need more writes, and the previous application version rejects them.
-    pub(crate) fn can_run(plan: &Plan) -> bool {
-        plan.mode == Mode::Eventual && (2..=3).contains(&plan.nodes) && !plan.needs_old_version()
+    fn before_faults<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            // Shrinking may have changed the plan.
+            if !can_run(&run.plan) {
+                return Ok(());
+            }
+            let result = run_scenario(&run.cluster, &mut run.clients, *self).await;
+            result.map_err(|error| format!("with large values: {error}"))
+        })
     }
 }
 
-impl fmt::Display for LargeValues {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("large values, one-way links and a disk rollback")
-    }
+/// Larger clusters would need more writes, and the previous application version rejects them.
+fn can_run(plan: &Plan) -> bool {
+    (2..=3).contains(&plan.nodes) && !plan.needs_old_version()
 }
 
 /// Runs the scenario, and leaves the cluster converged. An error describes the check that failed.
-pub(crate) async fn run_scenario(
+async fn run_scenario(
     cluster: &Arc<Cluster<Workbench>>,
     clients: &mut Clients<Workbench>,
     scenario: LargeValues,

@@ -9,8 +9,9 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
-use sixbells::{ErrorCode, StateMachine, runtime::AsyncRuntime};
+use sixbells::{ErrorCode, Mode, StateMachine, runtime::AsyncRuntime};
 
+use super::{Run, Scenario, Steps};
 use crate::{
     client::watcher::Mirror,
     generator::{Op, OpResult, Suite},
@@ -21,7 +22,7 @@ use crate::{
         client::{Clients, history::Record},
         cluster::Cluster,
         invariants::liveness::{eventually, next_command, wait_for_write},
-        plan::{Kind, Plan, RoutingPolicy},
+        plan::{Kind, RoutingPolicy},
         world,
     },
 };
@@ -114,14 +115,29 @@ impl LinkGraph {
     }
 }
 
-/// Returns whether `plan` has link faults, which this scenario then makes last.
-pub(crate) fn is_planned(plan: &Plan) -> bool {
-    plan.kinds().any(|kind| matches!(kind, Kind::Partition | Kind::Refusal))
+/// Follows every strong-mode plan that has link faults.
+pub(crate) struct LastingFaults;
+
+impl<S: StateMachine> Scenario<S> for LastingFaults {
+    fn after_healing<'a>(&'a self, run: &'a mut Run<S>) -> Steps<'a> {
+        Box::pin(async move {
+            let Run { plan, cluster, suite, clients, watch, .. } = run;
+            let has_link_faults =
+                plan.kinds().any(|it| matches!(it, Kind::Partition | Kind::Refusal));
+            if plan.mode != Mode::Strong || !has_link_faults {
+                return Ok(());
+            }
+
+            let record = clients.record().clone();
+            run_scenario(cluster, plan.seed, suite, clients, &record, watch.as_ref()).await?;
+            run.wait_for_replicas().await
+        })
+    }
 }
 
 /// Runs the scenario on a healthy cluster, and heals the links afterwards. `watch` is the state of
 /// the run's watching client, if there is one.
-pub(crate) async fn run_scenario<S: StateMachine>(
+async fn run_scenario<S: StateMachine>(
     cluster: &Cluster<S>,
     seed: u64,
     suite: &Suite<S>,

@@ -11,14 +11,21 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 use sixbells::runtime::AsyncRuntime;
 
-use super::slow_member::{Writer, wait_until_all_ready};
+use super::slow_member::{Writer, can_run, tune, wait_until_all_ready};
 use crate::{
     machine::{Command, Workbench},
     sim::{
-        Links, SimRuntime, client::Clients, cluster::Cluster, invariants::liveness::poll_until,
-        plan::slow::SlowKind, world,
+        Links, SimRuntime,
+        client::Clients,
+        cluster::Cluster,
+        invariants::liveness::poll_until,
+        plan::Plan,
+        scenarios::{Run, Scenario, Steps, registry::ScenarioKind},
+        world,
     },
 };
 
@@ -42,8 +49,31 @@ const SUCCESSES_MIN: u32 = 5;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const PROMPT_WRITE: Duration = Duration::from_secs(2);
 
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Overload;
+
+impl Scenario<Workbench> for Overload {
+    fn draw(plan: &mut Plan, _rng: &mut SmallRng) -> Option<Self> {
+        can_run(plan).then(|| {
+            tune(plan);
+            Self
+        })
+    }
+
+    fn before_faults<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            // Shrinking may have changed the plan.
+            if !can_run(&run.plan) {
+                return Ok(());
+            }
+            let result = run_scenario(&run.cluster, &mut run.clients).await;
+            result.map_err(|error| format!("with an overload: {error}"))
+        })
+    }
+}
+
 /// Runs the scenario, and leaves the cluster healthy. An error describes the check that failed.
-pub(crate) async fn run_scenario(
+async fn run_scenario(
     cluster: &Cluster<Workbench>,
     clients: &mut Clients<Workbench>,
 ) -> Result<(), String> {
@@ -87,6 +117,6 @@ pub(crate) async fn run_scenario(
     nodes.iter().for_each(|node| world::set_apply_cost(*node, APPLY_COST, world::now()));
     cluster.network.set_links(cluster.baseline_links());
     wait_until_all_ready(cluster).await?;
-    world::reach(SlowKind::Overload.coverage_point());
+    world::reach(ScenarioKind::Overload.coverage_point());
     Ok(())
 }

@@ -4,31 +4,29 @@
 //! after a crash, after a member was isolated, and after its empty disk was refused. It
 //! also checks that each status names exactly the members that the node cannot reach.
 //!
-//! The links stay down during the safety phase, unless one of its faults mends them. The scenario
-//! has its own random stream, so it does not change the plan of a seed.
+//! The links stay down during the safety phase, unless one of its faults mends them.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
-use sixbells::{Mode, StateMachine};
+use sixbells::StateMachine;
 
 use super::disk_swap::{check_empty_disk_is_refused, isolate, wait_for_convergence};
 use crate::{
     generator::Suite,
+    machine::Workbench,
     nemesis::Link,
     sim::{
         Host,
         client::Clients,
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write_via},
-        plan::{Plan, variation},
+        plan::Plan,
+        scenarios::{Run, Scenario, Steps},
         world,
     },
 };
-
-/// The share of eligible runs that include the scenario.
-const PROBABILITY: f64 = 0.25;
 
 /// How many writes an isolated member accepts, which it must later send to its neighbour.
 const BACKLOG_WRITES: usize = 8;
@@ -52,21 +50,26 @@ pub(crate) struct PartialNetwork {
     victim: usize,
 }
 
-impl PartialNetwork {
-    /// Chooses a network for some of the plans that can have one, or for all of them with `uses_all_faults`.
-    pub(crate) fn draw(plan: &Plan, uses_all_faults: bool) -> Option<Self> {
-        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x0072_656c_6179);
-        let is_chosen = rng.random_bool(PROBABILITY) || uses_all_faults;
+impl Scenario<Workbench> for PartialNetwork {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
         let nodes = usize::try_from(plan.nodes).ok()?;
         // The previous application version rejects the commands of some workloads.
-        let can_run = plan.mode == Mode::Eventual && nodes >= 3 && !plan.needs_old_version();
-        (is_chosen && can_run).then(|| Self {
+        (nodes >= 3 && !plan.needs_old_version()).then(|| Self {
             topology: if rng.random_bool(0.5) { Topology::HubAndSpoke } else { Topology::Chain },
             rotation: rng.random_range(0..nodes),
             victim: rng.random_range(0..nodes),
         })
     }
 
+    fn before_faults<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            let result = run_scenario(&run.cluster, &run.suite, &mut run.clients, *self).await;
+            result.map_err(|error| format!("with {self}: {error}"))
+        })
+    }
+}
+
+impl PartialNetwork {
     /// Returns the links that are down between `nodes`, in both directions.
     fn missing_links(self, nodes: &[Host]) -> Vec<Link> {
         let is_linked = |one: usize, other: usize| match self.topology {
@@ -95,7 +98,7 @@ impl fmt::Display for PartialNetwork {
 ///
 /// # Errors
 /// Describes the step that timed out.
-pub(crate) async fn run_scenario<S: StateMachine>(
+async fn run_scenario<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     suite: &Suite<S>,
     clients: &mut Clients<S>,

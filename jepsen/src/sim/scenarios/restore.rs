@@ -4,22 +4,23 @@
 //! cluster. The caller checks that the restored state is one that the original had, and that it
 //! includes every write acknowledged before the backup was requested.
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
-use sixbells::{At, StateMachine, runtime::AsyncRuntime};
+use rand::{SeedableRng, rngs::SmallRng};
+use sixbells::{At, Config, Refusal, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
     generator::Suite,
+    machine::instrumented::Numbered,
     sim::{
         Observation, SimRuntime,
         client::{Clients, history::Record},
         cluster::{AcknowledgedKey, BootstrapOptions, Cluster, backups::BackupFile},
         invariants::{
             convergence::strong_members,
-            liveness::{eventually, wait_for_write},
+            liveness::{eventually, next_command, wait_for_write},
         },
-        plan::{Plan, PlanConstraints},
-        workload::key_replays::{KeyReplays, replay_after_restore},
+        plan::{Plan, PlanConstraints, RoutingPolicy},
         world::{Settings, World},
     },
 };
@@ -89,10 +90,10 @@ impl BackupFile {
         ticks: &Ticks,
     ) -> Result<RestoredState, String> {
         let bootstrap =
-            BootstrapOptions { backup: Some(self.path().to_owned()), old_version: None };
+            BootstrapOptions { backup: Some(self.path().to_owned()), ..BootstrapOptions::strong() };
         let cluster = Cluster::<S>::with_bootstrap(plan, None, bootstrap);
         if !keys.is_empty() {
-            cluster.configure(KeyReplays::set_limits);
+            cluster.configure(keep_keys_by_time);
         }
         for node in cluster.all() {
             let cluster = cluster.clone();
@@ -127,5 +128,60 @@ impl BackupFile {
             replay_after_restore(&cluster, suite, &mut clients, keys).await?;
         }
         Ok(states.swap_remove(0))
+    }
+}
+
+const KEYS_MAX: u64 = 2;
+
+/// Longer than any run, even one whose clocks jump.
+const KEYS_TIME: Duration = Duration::from_hours(168);
+
+/// Makes the nodes keep few keys by count, so that only `Config::keys_time` protects a retry.
+pub(crate) fn keep_keys_by_time(config: &mut Config) {
+    config.keys_max = KEYS_MAX;
+    config.keys_time = KEYS_TIME;
+}
+
+/// Returns the idempotency key of an operation that is retried later.
+pub(crate) fn key_of(number: u64) -> String {
+    format!("operation {number}")
+}
+
+/// Checks that a restored cluster still has `keys`, after a new key has given it cause to evict them.
+async fn replay_after_restore<S: StateMachine>(
+    cluster: &Cluster<S>,
+    suite: &Suite<S>,
+    clients: &mut Clients<S>,
+    keys: &[AcknowledgedKey],
+) -> Result<(), String> {
+    // Any command will do: a known key either returns the stored response, or is rejected as reused.
+    let command = next_command(&mut *(suite.generator)(), &mut SmallRng::seed_from_u64(0));
+    let Some(command) = command else { return Ok(()) };
+    let client = clients.new_client(&cluster.all(), RoutingPolicy::Sticky).primary_client();
+    let write = async |number| {
+        let write = Numbered::<S> { number, command: command.clone() };
+        eventually("a write with a key has not succeeded", async || {
+            match client.write_once_checked(key_of(number), write.clone()).await {
+                Err(error) if error.refusal() != Some(Refusal::KeyReused) => None,
+                _ => Some(()),
+            }
+        })
+        .await
+    };
+    let applied_commands = async || {
+        let position = async || Some(strong_members(cluster).await?.first()?.position);
+        eventually("the replicas have not converged", position).await
+    };
+
+    // No operation has the number 0.
+    write(0).await?;
+    let before = applied_commands().await?;
+    for key in keys {
+        write(key.number).await?;
+    }
+
+    match applied_commands().await? - before {
+        0 => Ok(()),
+        repeated => Err(format!("{repeated} of {} retries were applied again", keys.len())),
     }
 }

@@ -81,7 +81,7 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         let cluster = Cluster::with_bootstrap(
             &plan,
             None,
-            BootstrapOptions { old_version: Some(old_version), backup: None },
+            BootstrapOptions { old_version: Some(old_version), ..BootstrapOptions::strong() },
         );
         world::spawn_on(world::HARNESS, cluster.clone().supervise());
 

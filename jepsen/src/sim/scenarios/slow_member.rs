@@ -10,10 +10,12 @@
 //! These guarantees need a healthy majority, so the scenario runs before any other fault. Its writes
 //! do not change the state, and are checked with the rest of the history.
 
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, fmt, rc::Rc, sync::Arc, time::Duration};
 
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 use sixbells::{
-    Why,
+    Config, Why,
     runtime::AsyncRuntime,
     why::{Cause, Finding},
 };
@@ -27,10 +29,8 @@ use crate::{
         cluster::Cluster,
         invariants::liveness::{eventually, poll_until},
         nemesis,
-        plan::{
-            RoutingPolicy, SlowMember,
-            slow::{APPLY_COST, SlowKind},
-        },
+        plan::{FaultTarget, Plan, RoutingPolicy, fault::kib, one_of},
+        scenarios::{Run, Scenario, Steps, registry::ScenarioKind},
         world,
     },
 };
@@ -55,8 +55,104 @@ const WRITER_PAUSE: Duration = Duration::from_millis(1_500);
 /// `Config::append_timeout`.
 const BURST_KIB: [usize; 10] = [4, 4, 4, 4, 4, 4, 4, 4, 4, 12];
 
+/// The duration of a slow `apply` call. A write is *prompt* if it takes less.
+const APPLY_COST: Duration = Duration::from_secs(1);
+
+/// The bandwidth of a slow link.
+const LINK_KIB_PER_SECOND: u32 = 4;
+
+/// Which member is slow, and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum SlowMember {
+    LowBandwidth,
+    SlowFollower,
+    SlowLeader,
+    BlockedLeader,
+}
+
+impl SlowMember {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::LowBandwidth, Self::SlowFollower, Self::SlowLeader, Self::BlockedLeader];
+
+    /// Slows `node` down until the given time.
+    fn inject(self, cluster: &Cluster<Workbench>, node: Host, until: Duration) {
+        world::trace("fault", node, || format!("node {node} is slow: {self}"));
+        match self {
+            Self::LowBandwidth => {
+                let links = nemesis::links_between(&[node], &cluster.active_nodes());
+                cluster.network.limit_bandwidth(&links, kib(LINK_KIB_PER_SECOND), until);
+            }
+            Self::SlowFollower | Self::SlowLeader => world::set_apply_cost(node, APPLY_COST, until),
+            Self::BlockedLeader => world::set_apply_cost(node, Duration::MAX, until),
+        }
+    }
+
+    /// Returns the cause that `why` must report.
+    pub(crate) fn cause(self) -> Cause {
+        match self {
+            Self::LowBandwidth => Cause::SlowReplication,
+            Self::SlowFollower | Self::SlowLeader => Cause::ApplyBacklog,
+            Self::BlockedLeader => Cause::ApplyBlocked,
+        }
+    }
+
+    fn target(self) -> FaultTarget {
+        match self {
+            Self::LowBandwidth | Self::SlowFollower => FaultTarget::Follower(0),
+            Self::SlowLeader | Self::BlockedLeader => FaultTarget::Leader,
+        }
+    }
+}
+
+impl fmt::Display for SlowMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::LowBandwidth => "a low-bandwidth link",
+            Self::SlowFollower => "a slow follower",
+            Self::SlowLeader => "a slow leader",
+            Self::BlockedLeader => "a blocked leader",
+        })
+    }
+}
+
+impl Scenario<Workbench> for SlowMember {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
+        can_run(plan).then(|| {
+            tune(plan);
+            one_of(rng, Self::ALL)
+        })
+    }
+
+    fn before_faults<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
+        Box::pin(async move {
+            // Shrinking may have changed the plan.
+            if !can_run(&run.plan) {
+                return Ok(());
+            }
+            let result = run_scenario(&run.cluster, &mut run.clients, *self).await;
+            result.map_err(|error| format!("with {self}: {error}"))
+        })
+    }
+}
+
+/// Returns whether the other members form a majority, and can decode the scenario's commands.
+pub(super) fn can_run(plan: &Plan) -> bool {
+    plan.nodes >= 3 && !plan.needs_old_version()
+}
+
+/// Resets the settings that would reject the load, replace the backlog with a snapshot, or move the
+/// leadership for another reason.
+pub(crate) fn tune(plan: &mut Plan) {
+    let defaults = Config::default();
+    plan.limits.append_timeout = defaults.append_timeout;
+    plan.limits.in_flight_max = defaults.in_flight_max;
+    plan.limits.sessions_max = defaults.sessions_max;
+    plan.limits.snapshot_entries = defaults.snapshot_entries;
+    plan.prefers.clear();
+}
+
 /// Runs the scenario, and leaves the cluster healthy. An error describes the check that failed.
-pub(crate) async fn run_scenario(
+async fn run_scenario(
     cluster: &Arc<Cluster<Workbench>>,
     clients: &mut Clients<Workbench>,
     scenario: SlowMember,
@@ -69,7 +165,7 @@ pub(crate) async fn run_scenario(
     run.check_progress().await?;
     run.heal();
     wait_until_all_ready(cluster).await?;
-    world::reach(SlowKind::Member.coverage_point());
+    world::reach(ScenarioKind::SlowMember.coverage_point());
     Ok(())
 }
 
@@ -97,7 +193,7 @@ impl<'a> SlowMemberRun<'a> {
 
         let slow_node =
             nemesis::resolve_target(cluster, scenario.target()).ok_or("there is no leader")?;
-        nemesis::slow::inject(cluster, slow_node, scenario.slowdown(), Duration::MAX);
+        scenario.inject(cluster, slow_node, Duration::MAX);
 
         let is_load_stopped = Rc::new(Cell::new(false));
         for _ in 0..WRITERS {
@@ -215,7 +311,7 @@ impl<'a> SlowMemberRun<'a> {
 
     /// Ends the slowdown, and restores the plan's network conditions.
     pub(crate) fn heal(&self) {
-        nemesis::slow::inject(self.cluster, self.slow_node, self.scenario.slowdown(), world::now());
+        self.scenario.inject(self.cluster, self.slow_node, world::now());
         self.cluster.network.set_links(self.cluster.baseline_links());
     }
 

@@ -89,7 +89,7 @@ pub(crate) async fn run_mistaken_recovery<S: StateMachine>(
         Split::CutOff => "a recovered node reached its old cluster",
         Split::Grown => "both sides of a split brain reconnected",
     });
-    world::reach(Kind::SplitBrain.reached());
+    world::reach(Kind::SplitBrain.coverage_point());
     Ok(())
 }
 
@@ -110,7 +110,7 @@ pub(crate) async fn run_mistaken_bootstrap<S: StateMachine>(
     SplitBrainCheck::start(suite, &mut clients, [&[node], &others]).finish().await?;
     replace(cluster, node).await?;
     wait_until_healthy(cluster, suite, &mut clients).await?;
-    world::reach(Kind::FreshStart.reached());
+    world::reach(Kind::FreshStart.coverage_point());
     Ok(())
 }
 

@@ -8,22 +8,17 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
-use crate::{
-    machine::instrumented::Question,
-    sim::{
-        SimRuntime,
-        cluster::{
-            Cluster,
-            replicas::{STAGING_HOSTS, position_of},
-        },
-        invariants::liveness::eventually,
-        plan::{Kind, Plan, variation},
-        world,
-    },
+use crate::sim::{
+    SimRuntime,
+    cluster::{Cluster, replicas::position_of},
+    invariants::membership::{settled_positions, wait_for_full_tolerance},
+    plan::{Kind, Plan},
+    scenarios::{Run, Scenario, Steps, registry::without_each, wrong_data_path},
+    world,
 };
 
 /// Each step uses up to two IDs, and the simulator has eight for a position. A rollout or a
@@ -40,32 +35,31 @@ const POLL_INTERVAL: Duration = Duration::from_millis(3);
 const DOWNTIME: Duration = Duration::from_millis(300);
 
 /// Whether replicas can run under this fault. The others are an operator's procedures with explicit
-/// IDs, or change an address in the list. [`VolumePlan`] has its own lost and corrupt disks.
+/// IDs, or change an address in the list. [`Volumes`] has its own lost and corrupt disks.
 pub(crate) fn suits_replicas(kind: Kind) -> bool {
-    use Kind::{Add, LostDisk, Move, Order, Remove, Rot};
-    !matches!(kind, Add | Remove | LostDisk | Rot | Move | Order) && !Kind::ENDINGS.contains(&kind)
+    use Kind::{Add, FreshStart, LostDisk, Move, MoveAll, MoveMost, Remove, Rot, SplitBrain};
+    !matches!(
+        kind,
+        Add | Remove | LostDisk | Rot | Move | MoveAll | MoveMost | SplitBrain | FreshStart
+    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VolumePlan {
-    pub(crate) steps: Vec<VolumeStep>,
-    #[serde(default)]
-    pub(crate) heal_interval: Duration,
+pub(crate) struct Volumes {
+    steps: Vec<VolumeStep>,
+    heal_interval: Duration,
     /// Whether the healed cluster goes through a [rollout](super::wrong_data_path).
-    #[serde(default)]
-    pub(crate) rolls_out_wrong_path: bool,
+    rolls_out_wrong_path: bool,
 }
 
 /// Wipes the replica at `position` after `pause`. Interrupts its healing `delay` after `stage`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VolumeStep {
+struct VolumeStep {
     pause: Duration,
     position: u64,
     /// If set, the step hits the leader instead, as soon as the earlier replicas are ready.
-    #[serde(default)]
     is_hurried: bool,
     /// If set, the volume is corrupted, and wiped only once the replica has refused it.
-    #[serde(default)]
     corrupts: bool,
     /// If set, this many replicas first run on empty volumes for a while. They are a majority.
     outage: Option<u64>,
@@ -94,11 +88,10 @@ enum Interruption {
     RemountOldest,
 }
 
-impl VolumePlan {
-    pub(crate) fn draw(plan: &Plan) -> Self {
+impl<S: StateMachine> Scenario<S> for Volumes {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
         use Interruption::{CrashLeader, CrashReplica, RemountNewest, RemountOldest, WipeAgain};
 
-        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x766f_6c75);
         let steps = (0..rng.random_range(2..=STEPS_MAX)).map(|_| VolumeStep {
             pause: plan.active * rng.random_range(1..20) / 100,
             position: rng.random_range(1..=plan.nodes),
@@ -118,15 +111,28 @@ impl VolumePlan {
 
         let has_interval = rng.random_bool(0.5);
         let is_recovered = plan.kinds().any(|kind| kind == Kind::Recover);
-        Self {
+        Some(Self {
             steps,
             heal_interval: if has_interval { HEAL_INTERVAL } else { Duration::ZERO },
             rolls_out_wrong_path: has_interval && !is_recovered && rng.random_bool(0.5),
-        }
+        })
     }
 
-    /// Runs the plan in the background, during a safety phase that starts now and lasts `active`.
-    pub(crate) fn spawn<S: StateMachine>(&self, cluster: &Arc<Cluster<S>>, active: Duration) {
+    fn shrink(&self) -> Vec<Self> {
+        without_each(&self.steps).map(|steps| Self { steps, ..*self }).collect()
+    }
+
+    fn configure(&self, cluster: &Cluster<S>) {
+        cluster.use_replicas(self.heal_interval);
+    }
+
+    fn before_faults<'a>(&'a self, run: &'a mut Run<S>) -> Steps<'a> {
+        Box::pin(wait_for_full_tolerance(&run.cluster))
+    }
+
+    fn spawn(&self, run: &mut Run<S>) {
+        let cluster = &run.cluster;
+        let active = run.plan.active;
         cluster.forbid_bootstrap();
 
         let steps = self.steps.clone();
@@ -140,6 +146,18 @@ impl VolumePlan {
             };
             let _ = SimRuntime::timeout(active, run).await;
         });
+    }
+
+    fn after_healing<'a>(&'a self, run: &'a mut Run<S>) -> Steps<'a> {
+        Box::pin(async move {
+            if !self.rolls_out_wrong_path {
+                return Ok(());
+            }
+            let result =
+                wrong_data_path::run_scenario(&run.cluster, &run.suite, &mut run.clients).await;
+            result.map_err(|error| format!("with a wrong data path: {error}"))?;
+            run.wait_for_replicas().await
+        })
     }
 }
 
@@ -258,60 +276,4 @@ impl<S: StateMachine> Platform<S> {
             _ => crash(cluster.host_at(position)),
         }
     }
-}
-
-/// Returns the positions whose only member, in a committed membership, is the mounted voter.
-async fn settled_positions<S: StateMachine>(cluster: &Cluster<S>) -> Option<BTreeSet<u64>> {
-    let status = cluster.ask(cluster.leader()?, async |node| {
-        node.handle().read(Question::Summary).await.ok()?;
-        let status = node.status();
-        while node.status().committed.map(|id| id.index) < status.last_log_index {
-            SimRuntime::sleep(POLL_INTERVAL).await;
-        }
-        (node.status().term == status.term).then_some(status)
-    });
-    let status = status.await??;
-
-    let is_settled = |position: &u64| {
-        let is_here = |node: &&u64| position_of(**node) == *position;
-        status.voters.keys().filter(is_here).eq([&cluster.host_at(*position)])
-            && !status.learners.keys().any(|node| is_here(&node))
-    };
-    Some((1..=cluster.initial_size()).filter(is_settled).collect())
-}
-
-/// Runs `members replace` for each empty replica that another replica's recent disk holds back.
-async fn confirm_lost_disks<S: StateMachine>(cluster: &Cluster<S>) {
-    let Some(status) = cluster.leader().and_then(|leader| cluster.status(leader)) else { return };
-    let mounted = cluster.active_nodes();
-    if !status.voters.keys().any(|voter| mounted.contains(voter) && cluster.has_recent_disk(*voter))
-    {
-        return;
-    }
-
-    for (&lost, voter) in &status.voters {
-        let host = cluster.host_at(position_of(lost));
-        if host <= lost || host > STAGING_HOSTS || status.voters.contains_key(&host) {
-            continue;
-        }
-        let addr = voter.addr.clone();
-        let replaced =
-            cluster.ask(status.id, async move |node| node.replace(lost, host, addr).await);
-        if replaced.await == Some(Ok(())) {
-            world::reach("replicas: an operator confirmed a second lost disk");
-        }
-    }
-}
-
-/// Waits until each replica is running, and is the voter and the only member at its position.
-pub(crate) async fn wait_for_full_tolerance<S: StateMachine>(
-    cluster: &Cluster<S>,
-) -> Result<(), String> {
-    eventually("not every replica is a voter", async || {
-        confirm_lost_disks(cluster).await;
-        let is_full = settled_positions(cluster).await?.len() as u64 == cluster.initial_size()
-            && cluster.active_nodes().into_iter().all(|host| cluster.is_up(host));
-        is_full.then_some(())
-    })
-    .await
 }

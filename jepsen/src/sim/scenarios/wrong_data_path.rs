@@ -6,13 +6,16 @@
 
 use sixbells::StateMachine;
 
-use super::volumes::{HEAL_INTERVAL, wait_for_full_tolerance};
+use super::volumes::HEAL_INTERVAL;
 use crate::{
     generator::Suite,
     sim::{
         client::Clients,
         cluster::Cluster,
-        invariants::liveness::{eventually, poll_until, wait_for_write},
+        invariants::{
+            liveness::{eventually, poll_until, wait_for_write},
+            membership::wait_for_full_tolerance,
+        },
         world,
     },
 };

@@ -20,7 +20,6 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{Lead, StateMachine, runtime::AsyncRuntime, within_trace};
 use tokio::sync::oneshot;
 
-use super::callers::shared_trace;
 use crate::{
     generator::{MakeGenerator, Op, OpResult},
     machine::instrumented::Numbered,
@@ -230,4 +229,12 @@ mod tests {
         assert!(check(&[(1, 5), (2, 5)]).is_err());
         assert!(check(&[(1, 5), (1, 4)]).is_err());
     }
+}
+
+/// How long all callers use the same trace.
+const TRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// Returns the trace that calls share at the current time.
+pub(crate) fn shared_trace() -> String {
+    format!("{:032x}", 1 + world::now().as_millis() / TRACE_PERIOD.as_millis())
 }

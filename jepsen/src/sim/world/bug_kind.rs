@@ -1,5 +1,5 @@
-//! The kinds of bug that can be injected. The [catalogue](crate::sim::bug) pairs each with the
-//! plans that expose it.
+//! The kinds of bug that can be injected. The lab's catalogue pairs each with the plans that
+//! expose it.
 
 /// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

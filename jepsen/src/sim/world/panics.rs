@@ -81,10 +81,6 @@ impl PanicPlan {
     pub(crate) fn with_state_dependent_panics(self, seed: u64) -> Self {
         Self { one_state_in: (!seed.is_multiple_of(3)).then_some(4 + seed % 7), ..self }
     }
-
-    pub(crate) fn has_timer_fault(self) -> bool {
-        self.timer_fault.is_some()
-    }
 }
 
 #[derive(Debug)]

@@ -25,8 +25,9 @@ use sixbells::{Error, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use super::{
+    action::Pace,
     external_client::CLIENT_TIMEOUT,
-    scenario::{OperatorScenario, Pace},
+    scenario::OperatorScenario,
     uniqueness::{Clocks, ClusterIndex},
 };
 use crate::{

@@ -12,8 +12,8 @@ use sixbells::{
     why::{Cause, Finding},
 };
 
-use super::scenario::OperatorScenario;
-use crate::sim::{Host, SimRuntime, cluster::upgrade::AppVersion, plan::Peers, world};
+use super::{action::Peers, scenario::OperatorScenario};
+use crate::sim::{Host, SimRuntime, cluster::upgrade::AppVersion, world};
 
 /// The maximum number of rounds of diagnosis and remediation.
 const ROUNDS_MAX: usize = 6;

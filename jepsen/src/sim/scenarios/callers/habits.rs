@@ -1,15 +1,21 @@
 //! How the application in a simulated run calls the cluster.
 //!
 //! Each seed enables a random subset of the methods and habits. A run with few of them uses each
-//! often, so that rare pairs meet. The `callers` workload acts on them.
+//! often, so that rare pairs meet.
 
 use std::collections::BTreeSet;
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use sixbells::Mode;
 
-use super::{Plan, variation};
+use crate::{
+    machine::Workbench,
+    sim::{
+        plan::Plan,
+        scenarios::{Run, Scenario},
+    },
+};
 
 /// A request method of `Handle` or `Client`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,10 +84,8 @@ pub(crate) struct Habits {
     pub(crate) cancels: bool,
 }
 
-impl Habits {
-    /// Draws the habits for a plan's seed, and adjusts the plan to them.
-    pub(crate) fn draw(plan: &mut Plan) -> Self {
-        let mut rng = SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x6861_6269);
+impl Scenario<Workbench> for Habits {
+    fn draw(plan: &mut Plan, rng: &mut SmallRng) -> Option<Self> {
         let of_mode = match plan.mode {
             Mode::Strong => Method::STRONG,
             Mode::Eventual => Method::EVENTUAL,
@@ -96,12 +100,16 @@ impl Habits {
         // A small limit could evict a key before its retry arrives, which applies the command twice.
         plan.limits.keys_max = plan.limits.keys_max.max(1_000);
 
-        Self {
+        Some(Self {
             methods,
             access: [Access::Client, Access::Handle, Access::Both][rng.random_range(0..3)],
             shares_traces: rng.random_bool(0.7),
             has_short_deadlines: rng.random_bool(0.7),
             cancels: rng.random_bool(0.4),
-        }
+        })
+    }
+
+    fn spawn(&self, run: &mut Run<Workbench>) {
+        super::spawn(&run.cluster, &mut run.clients, &run.plan, self);
     }
 }

@@ -19,7 +19,7 @@ use crate::{
             backups::{BackupFile, TempBackupFile},
             observer::Subject,
         },
-        plan::habits::Method,
+        scenarios::callers::habits::Method,
         world,
     },
 };

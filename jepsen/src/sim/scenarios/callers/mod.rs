@@ -9,6 +9,7 @@
 //! backdated by the staleness that its method allows.
 
 mod call;
+pub(crate) mod habits;
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +21,10 @@ use rand::{
 };
 use sixbells::{Client, Error, Mode, runtime::AsyncRuntime, within_trace};
 
-use self::call::{Call, Caller, Reply, echo, echoed, read_echo};
+use self::{
+    call::{Call, Caller, Reply, echo, echoed, read_echo},
+    habits::{Access, Habits, Method},
+};
 use crate::{
     generator::{Op, OpResult},
     machine::{Workbench, instrumented::Numbered},
@@ -28,11 +32,8 @@ use crate::{
         Host, Observation, SimRuntime,
         client::{Clients, history::Record},
         cluster::{Cluster, observer::Subject},
-        plan::{
-            Plan, RoutingPolicy,
-            habits::{Access, Habits, Method},
-            variation,
-        },
+        plan::{Plan, RoutingPolicy, variation},
+        workload::leader_tasks::shared_trace,
         world,
     },
 };
@@ -45,19 +46,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(4);
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// How long all callers use the same trace.
-const TRACE_PERIOD: Duration = Duration::from_secs(2);
-
 /// The first process ID that these calls use in the history.
 const PROCESS_ID_BASE: u64 = 1 << 42;
 
-/// Returns the trace that calls share at the current time.
-pub(crate) fn shared_trace() -> String {
-    format!("{:032x}", 1 + world::now().as_millis() / TRACE_PERIOD.as_millis())
-}
-
 /// Spawns the callers, which stop at the end of the safety phase.
-pub(crate) fn spawn(
+fn spawn(
     cluster: &Arc<Cluster<Workbench>>,
     clients: &mut Clients<Workbench>,
     plan: &Plan,

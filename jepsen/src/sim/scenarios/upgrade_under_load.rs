@@ -5,22 +5,16 @@
 //! clients have stopped. [`schedule_upgrades`] solves the first problem, and [`LoadAfterUpgrade`]
 //! the second.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
-use crate::{
-    generator::Suite,
-    sim::{
-        Replica, SimRuntime,
-        client::Clients,
-        cluster::Cluster,
-        invariants::liveness::{eventually, wait_for_write},
-        plan::{Fault, Plan, Step},
-        run::phases::{ExtraSteps, wait_for_replicas},
-        world,
-    },
+use super::{Run, Scenario, Steps};
+use crate::sim::{
+    SimRuntime,
+    invariants::liveness::{eventually, wait_for_write},
+    plan::{Fault, Plan, Step},
+    world,
 };
 
 /// A rough latency of an operation, to estimate how long the clients run.
@@ -39,40 +33,29 @@ pub(crate) fn schedule_upgrades(plan: &mut Plan) {
 }
 
 /// Runs the clients again once the healed cluster has activated the new application version.
-pub(crate) struct LoadAfterUpgrade<'a, S: StateMachine> {
-    pub(crate) plan: &'a Plan,
-    pub(crate) suite: &'a Suite<S>,
-}
+pub(crate) struct LoadAfterUpgrade;
 
-impl<S: StateMachine> ExtraSteps<S> for LoadAfterUpgrade<'_, S> {
-    fn after_healing<'a>(
-        &'a self,
-        cluster: &'a Arc<Cluster<S>>,
-        clients: &'a mut Clients<S>,
-        replicas: &'a mut Vec<Replica>,
-    ) -> LocalBoxFuture<'a, Result<(), String>> {
+impl<S: StateMachine> Scenario<S> for LoadAfterUpgrade {
+    fn after_healing<'a>(&'a self, run: &'a mut Run<S>) -> Steps<'a> {
         Box::pin(async move {
+            let Run { plan, suite, cluster, clients, .. } = run;
             eventually("the new application version has not been activated", async || {
                 let status = cluster.status(cluster.leader()?)?;
                 (status.release == S::RELEASE).then_some(())
             })
             .await?;
 
-            let duration = self.plan.active / 3;
+            let duration = plan.active / 3;
             let deadline = world::now() + duration;
-            for client in 0..self.plan.clients {
-                clients.spawn_worker(client, (self.suite.generator)(), self.plan, deadline);
+            for client in 0..plan.clients {
+                clients.spawn_worker(client, (suite.generator)(), plan, deadline);
             }
             SimRuntime::sleep(duration).await;
             // Slow clients may have sent only reads.
-            wait_for_write(cluster, self.suite, clients).await?;
+            wait_for_write(cluster, suite, clients).await?;
 
-            eventually("a client is still waiting for a response", async || {
-                clients.is_idle().then_some(())
-            })
-            .await?;
-            *replicas = wait_for_replicas(cluster).await?;
-            Ok(())
+            run.wait_for_idle_clients().await?;
+            run.wait_for_replicas().await
         })
     }
 }

@@ -1,14 +1,11 @@
-//! The operator actions with which a strong-mode plan can end, and their generator.
+//! The operator actions with which a strong-mode run can end.
 
 use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 
-use super::fault::Fault;
-
 /// The members that an action targets. Indexes wrap around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Members {
+pub(crate) enum Members {
     /// One member.
     One(u64),
     /// All members but one.
@@ -19,8 +16,7 @@ pub enum Members {
 
 /// The `peers` setting with which a node is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Peers {
+pub(crate) enum Peers {
     /// The node's original setting.
     Old,
     /// All members, at their current addresses.
@@ -31,8 +27,7 @@ pub enum Peers {
 
 /// One step of an operator scenario. Members are selected by an index that wraps around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum OperatorAction {
+pub(crate) enum OperatorAction {
     /// Adds a voter.
     Add,
     /// Removes a member and stops its host.
@@ -152,7 +147,7 @@ impl OperatorAction {
     }
 
     /// Picks an action that an operator would plausibly take after this one, if there is any.
-    fn likely_next(self, rng: &mut SmallRng) -> Option<Self> {
+    pub(super) fn likely_next(self, rng: &mut SmallRng) -> Option<Self> {
         let index = rng.random_range(0..9);
         let keep_others_running = rng.random();
         let move_all = Self::Move(Members::All, Peers::New);
@@ -180,15 +175,11 @@ impl OperatorAction {
     }
 }
 
-/// Generates a sequence of three to eight operator actions.
-pub(crate) fn generate_operator_actions(rng: &mut SmallRng) -> Vec<Fault> {
-    let mut last: Option<OperatorAction> = None;
-    let count = rng.random_range(3..=8);
-    let next = |_| {
-        let next = last.filter(|_| rng.random_bool(0.75)).and_then(|last| last.likely_next(rng));
-        let action = next.unwrap_or_else(|| OperatorAction::random(rng));
-        last = Some(action);
-        Fault::Order { order: action, hurry: rng.random_bool(0.2) }
-    };
-    (0..count).map(next).collect()
+/// What the operator does after starting an action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Pace {
+    /// Waits for the action to complete, and runs the checks.
+    Careful,
+    /// Moves on after a short delay.
+    Hurried,
 }

@@ -38,6 +38,7 @@ use crate::{
         cluster::{Cluster, observer::Subject, process::RunningNode},
         invariants::liveness::eventually,
         plan::{Plan, RoutingPolicy, variation},
+        scenarios::{Run, Scenario, Steps},
         world,
     },
 };
@@ -134,9 +135,26 @@ struct Caller {
     rng: SmallRng,
 }
 
+impl Scenario<Jobs> for Waiters {
+    fn spawn(&self, run: &mut Run<Jobs>) {
+        self.spawn_callers(&run.cluster, &mut run.clients, &run.plan);
+    }
+
+    fn client_hosts(&self) -> Vec<Host> {
+        self.hosts().into()
+    }
+
+    fn after_healing<'a>(&'a self, run: &'a mut Run<Jobs>) -> Steps<'a> {
+        Box::pin(async move {
+            self.serve_all(&run.cluster, &run.clients).await?;
+            run.wait_for_replicas().await
+        })
+    }
+}
+
 impl Waiters {
-    /// Spawns the workers and watchers, which run until the end of [`check`](Self::check).
-    pub(crate) fn spawn(
+    /// Spawns the workers and watchers, which run until the end of [`Self::serve_all`].
+    fn spawn_callers(
         &self,
         cluster: &Arc<Cluster<Jobs>>,
         clients: &mut Clients<Jobs>,
@@ -165,13 +183,13 @@ impl Waiters {
         }
     }
 
-    pub(crate) fn hosts(&self) -> [Host; 2] {
+    fn hosts(&self) -> [Host; 2] {
         let Progress { near_host, far_host, .. } = *self.0.borrow();
         [near_host, far_host]
     }
 
     /// Adds jobs one at a time to the healed cluster, until every worker has left.
-    pub(crate) async fn check(
+    async fn serve_all(
         &self,
         cluster: &Arc<Cluster<Jobs>>,
         clients: &Clients<Jobs>,
