@@ -1,17 +1,12 @@
-//! Consistency checkers, which turn a history into a verdict.
+//! Checks a history against a [`StateMachine`](sixbells::StateMachine).
 //!
-//! This module re-exports the general-purpose checkers of [`sixbells_checker`] and adds three for
-//! sixbells. [`replay`] checks typed operations by replaying them on a
-//! [`StateMachine`](sixbells::StateMachine) in log order. [`eventual`] checks the guarantees of
-//! eventual mode. [`convergence`] compares the final states of the members.
+//! [`replay`] checks typed operations by replaying them in log order, and [`service`] checks the
+//! histories of a user's running service.
 
-pub(crate) mod convergence;
 mod encoded_state;
-pub(crate) mod eventual;
 mod machine_model;
+#[doc(hidden)]
 pub(crate) mod replay;
 pub(crate) mod service;
 
-pub(crate) use sixbells_checker::{
-    Explanation, OpError, Verdict, budget, call, linearizable, set, stats,
-};
+pub(crate) use sixbells_checker::{Explanation, Verdict, budget, call, linearizable};

@@ -60,14 +60,16 @@ pub fn check_histories<S: StateMachine>() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-    use std::time::Duration;
+    use std::{collections::BTreeMap, time::Duration};
 
     use serde::{Deserialize, Serialize};
+    use sixbells_checker::OpError;
 
     use super::*;
-    use crate::checker::{OpError, Verdict, budget::Budget, linearizable};
-    use crate::history::{Format, Operations};
+    use crate::{
+        checker::{Verdict, budget::Budget, linearizable},
+        history::{Format, Operations},
+    };
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Bank(BTreeMap<String, u64>);

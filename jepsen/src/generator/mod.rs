@@ -13,8 +13,6 @@ use std::{fmt, sync::Arc};
 
 use rand::rngs::SmallRng;
 use sixbells::{StateMachine, Time};
-// The register and set generators, which produce untyped history events.
-pub(crate) use sixbells_test::generator::*;
 
 pub use self::op::{Op, OpResult};
 

@@ -6,7 +6,7 @@ use super::world;
 macro_rules! exemptions {
     ($($name:ident $text:literal,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Exemption {
+        pub enum Exemption {
             $($name,)*
         }
 
@@ -14,7 +14,7 @@ macro_rules! exemptions {
             #[cfg(test)]
             const ALL: &[Self] = &[$(Self::$name,)*];
 
-            pub(crate) fn coverage_point(self) -> &'static str {
+            pub fn coverage_point(self) -> &'static str {
                 match self {
                     $(Self::$name => concat!("exempt: ", $text),)*
                 }
@@ -51,12 +51,12 @@ exemptions! {
 }
 
 impl Exemption {
-    pub(crate) fn record(self) {
+    pub fn record(self) {
         world::reach(self.coverage_point());
     }
 
     /// Records an exemption that lasts, at most once per run.
-    pub(crate) fn record_once(self) {
+    pub fn record_once(self) {
         if world::times_reached(self.coverage_point()) == 0 {
             self.record();
         }

@@ -14,17 +14,16 @@
 //! | `exemptions` | Lists the cases that the checks excuse, and counts their uses |
 //! | `random` | Invents calls to a user's state machine, and tries them without a cluster |
 //! | `plan` | Defines the faults, generates a run's schedule from a seed, and shrinks failures |
-//! | `bug` | Lists the injected bugs that the checks must catch |
 //! | `cluster` | Starts, stops and administers the nodes |
 //! | `client` | Sends the generator's operations and records the history |
 //! | `invariants` | Checks safety and liveness |
 //! | `nemesis` | Injects faults |
-//! | `workload` | Tests every request method, leader tasks, change feeds and waiters in the background |
+//! | `workload` | Tests leader tasks, change feeds and embedded reads in the background |
 //! | `scenarios` | Runs multi-step procedures, such as a restore or a forced recovery |
 //! | `run` | Executes one plan and returns the verdict |
 //! | `summary` | Summarizes what a test's runs covered |
-//! | `campaign` | Runs many seeds in parallel, guided by coverage |
-//! | `diagnosis` | Checks that `sixbells why` identifies known faults |
+//! | `seeds` | Runs seeds in parallel |
+//! | `precompiled` | Compiles the code that every user's test needs |
 //! | `test` | Tests a user's state machine |
 //!
 //! # Invariants
@@ -36,44 +35,43 @@
 
 pub mod test;
 
-// Public for the kit's binary and tests.
-#[doc(hidden)]
-pub mod bug;
-#[doc(hidden)]
-pub mod campaign;
-#[doc(hidden)]
-pub mod case;
-#[doc(hidden)]
-pub mod plan;
-#[doc(hidden)]
-pub mod run;
-#[doc(hidden)]
-pub mod world;
-
-pub(crate) mod client;
-pub(crate) mod cluster;
-pub(crate) mod diagnosis;
-mod exemptions;
-pub(crate) mod invariants;
-pub(crate) mod nemesis;
 mod random;
-pub(crate) mod scenarios;
-pub(crate) mod seeds;
 mod summary;
-pub(crate) mod workload;
 
+// The lab uses these through `crate::internal`.
 #[doc(hidden)]
-pub use self::{
-    cluster::address,
-    world::{
-        network::{Links, SimNetwork},
-        observation::Host,
-        runtime::SimRuntime,
-    },
-};
-pub(crate) use self::{
-    plan::Plan,
-    world::observation::{LoggedEntry, Observation, OpOutcome, Replica},
+#[expect(missing_debug_implementations)]
+pub(crate) mod client;
+#[doc(hidden)]
+#[expect(missing_debug_implementations)]
+pub(crate) mod cluster;
+#[doc(hidden)]
+pub(crate) mod exemptions;
+#[doc(hidden)]
+pub(crate) mod invariants;
+#[doc(hidden)]
+pub(crate) mod nemesis;
+#[doc(hidden)]
+pub(crate) mod plan;
+#[doc(hidden)]
+pub(crate) mod precompiled;
+#[doc(hidden)]
+#[expect(missing_debug_implementations)]
+pub(crate) mod run;
+#[doc(hidden)]
+#[expect(missing_debug_implementations)]
+pub(crate) mod scenarios;
+#[doc(hidden)]
+pub(crate) mod seeds;
+#[doc(hidden)]
+pub(crate) mod workload;
+#[doc(hidden)]
+pub(crate) mod world;
+
+pub(crate) use self::world::{
+    network::{Link, SimNetwork},
+    observation::{Host, LoggedEntry, Observation, OpOutcome, Replica},
+    runtime::SimRuntime,
 };
 #[doc(inline)]
 pub use self::{

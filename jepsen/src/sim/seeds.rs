@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Returns the number of available CPU cores.
-pub(crate) fn cores() -> usize {
+pub fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get)
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn cores() -> usize {
 ///
 /// `should_stop` sees the results in completion order. Once it returns `true`, no higher seed is
 /// started.
-pub(crate) fn each<T: Send>(
+pub fn each<T: Send>(
     seeds: Range<u64>,
     jobs: usize,
     run: impl Fn(u64) -> T + Sync,

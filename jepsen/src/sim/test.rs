@@ -128,7 +128,6 @@ use super::{
 use crate::{
     generator::{Generator, Op, Suite},
     history::{Format, file},
-    platform::set_variable,
 };
 
 /// The maximum number of candidate plans tried when shrinking a failure.
@@ -473,6 +472,11 @@ fn draw_plan(seed: u64, constraints: &PlanConstraints) -> Plan {
     plan.steps.push(Step { at, lasting: plan.active / 5, fault });
     plan.steps.sort_by_key(|step| step.at);
     plan
+}
+
+/// Returns what to type before a command to run it with an environment variable.
+fn set_variable(name: &str, value: impl fmt::Display) -> String {
+    if cfg!(windows) { format!("$env:{name}='{value}';") } else { format!("{name}={value}") }
 }
 
 fn env_u64(variable: &str) -> Option<u64> {

@@ -68,7 +68,8 @@ impl Layers {
 
     /// The shared items are re-exports from `world`, the lowest layer.
     fn sim() -> Self {
-        let shared = "Host Links LoggedEntry Observation OpOutcome Replica SimNetwork SimRuntime";
+        let shared =
+            "Host Link Links LoggedEntry Observation OpOutcome Replica SimNetwork SimRuntime";
         Self::from_header("jepsen/src/", &["sim"], shared)
     }
 

@@ -82,6 +82,7 @@ fn manual() -> Vec<(PathBuf, String)> {
         "CHANGELOG.md",
         "jepsen/README.md",
         "jepsen/checker/README.md",
+        "jepsen/lab/README.md",
         "jepsen/programs/README.md",
         "benches/README.md",
         "examples/README.md",

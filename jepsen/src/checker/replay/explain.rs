@@ -229,8 +229,8 @@ fn format_result(value: Option<&impl Debug>, completed: bool) -> String {
         .map_or(String::new(), |value| format!(" -> {}", debug_truncated(value)))
 }
 
-/// Formats `value` with `Debug`, truncated to [`VALUE_CHARS_MAX`] characters.
-pub(crate) fn debug_truncated(value: &impl Debug) -> String {
+/// Formats `value` with `Debug`, truncated to `VALUE_CHARS_MAX` characters.
+pub fn debug_truncated(value: &impl Debug) -> String {
     truncate(&format!("{value:?}"))
 }
 

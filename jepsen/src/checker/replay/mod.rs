@@ -33,21 +33,22 @@ mod log_order;
 mod tests;
 mod timeline;
 
-use std::collections::BTreeSet;
-use std::fmt;
-use std::time::Duration;
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use serde::Serialize;
 use sixbells::{ContentHash, StateMachine};
 
-pub(crate) use self::explain::debug_truncated;
-pub(crate) use self::timeline::ApplyTimeline;
 use self::{
     explain::Explainer,
     log_order::{LogOrderChecker, LogOrderError},
 };
-use super::machine_model::{MachineModel, to_calls};
-use super::{Explanation, Verdict, budget::Budget, linearizable};
+pub use self::{explain::debug_truncated, timeline::ApplyTimeline};
+use super::{
+    Explanation, Verdict,
+    budget::Budget,
+    linearizable,
+    machine_model::{MachineModel, to_calls},
+};
 use crate::history::Clock;
 
 /// A client operation, in the state machine's own types.
@@ -120,7 +121,7 @@ impl<S: StateMachine> fmt::Debug for Act<S> {
 
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Judgement {
+pub struct Judgement {
     /// Whether the history is linearizable.
     pub verdict: Verdict,
     /// Whether the log order is a valid linearization, or why that could not be shown.
@@ -142,7 +143,7 @@ impl Judgement {
 ///
 /// # Errors
 /// Returns an explanation of the first contradiction between the log and the history.
-pub(crate) fn follow<S: StateMachine>(
+pub fn follow<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
     clock: Clock,
@@ -169,7 +170,7 @@ pub(crate) fn verify_log_order<S: StateMachine>(
 ///
 /// `order` lists the numbers of the writes in the order in which they were applied. Operations that
 /// definitely failed must appear in neither list.
-pub(crate) fn check<S: StateMachine>(
+pub fn check<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],
     clock: Clock,

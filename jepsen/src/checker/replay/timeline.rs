@@ -9,7 +9,7 @@ use sixbells::{At, StateMachine};
 
 /// The [`At`] of every command and timer tick in a run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ApplyTimeline {
+pub struct ApplyTimeline {
     /// One entry per command, in log order. Commands past the end get `At::default()`, which has
     /// the latest application version and no log index.
     commands: Vec<At>,
@@ -47,12 +47,12 @@ impl ApplyTimeline {
     }
 
     /// Returns the [`At`] of the last command.
-    pub(crate) fn last(&self) -> Option<&At> {
+    pub fn last(&self) -> Option<&At> {
         self.commands.last()
     }
 
     /// Returns the [`At`] of the command at `position`.
-    pub(crate) fn at(&self, position: usize) -> At {
+    pub fn at(&self, position: usize) -> At {
         self.commands.get(position).copied().unwrap_or_default()
     }
 
@@ -67,7 +67,7 @@ impl ApplyTimeline {
     }
 
     /// Runs the ticks that precede the command at `position`, then applies the command.
-    pub(crate) fn apply<S: StateMachine>(
+    pub fn apply<S: StateMachine>(
         &self,
         position: usize,
         machine: &mut S,

@@ -1,7 +1,7 @@
 //! The history of client operations in a simulated run.
 //!
 //! [`Record`] collects invocations and completions. They can be converted to typed operations for
-//! the [`replay`](crate::checker::replay) checker, or to events for other checkers and history
+//! the `replay` checker, or to events for other checkers and history
 //! files.
 //!
 //! The history follows Jepsen's conventions:
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The base of client host IDs, and the stride between the process IDs of one client.
-pub(crate) const CLIENT_ID_BASE: Host = 1_000;
+pub const CLIENT_ID_BASE: Host = 1_000;
 
 /// One operation in the history.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl<S: StateMachine> Entry<S> {
 
 /// The history of a run. Clones share the same history.
 #[derive(Clone)]
-pub(crate) struct Record<S: StateMachine>(Arc<Mutex<Vec<Entry<S>>>>);
+pub struct Record<S: StateMachine>(Arc<Mutex<Vec<Entry<S>>>>);
 
 impl<S: StateMachine> Default for Record<S> {
     fn default() -> Self {
@@ -89,12 +89,12 @@ impl<S: StateMachine> Record<S> {
     }
 
     /// Returns the number that the next invocation will get.
-    pub(crate) fn next_number(&self) -> u64 {
+    pub fn next_number(&self) -> u64 {
         self.lock().len() as u64 + 1
     }
 
     /// Records an invocation, and returns its operation number.
-    pub(crate) fn invoke(
+    pub fn invoke(
         &self,
         client: Host,
         process: u64,
@@ -125,7 +125,7 @@ impl<S: StateMachine> Record<S> {
     }
 
     /// Backdates an invocation, which allows the operation to be linearized that much earlier.
-    pub(crate) fn backdate_invocation(&self, number: u64, by: Duration) {
+    pub fn backdate_invocation(&self, number: u64, by: Duration) {
         let index = usize::try_from(number.saturating_sub(1)).unwrap_or(usize::MAX);
         if let Some(entry) = self.lock().get_mut(index) {
             let by = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
@@ -134,7 +134,7 @@ impl<S: StateMachine> Record<S> {
     }
 
     /// Records a completion, and returns its outcome.
-    pub(crate) fn complete(
+    pub fn complete(
         &self,
         client: Host,
         number: u64,
@@ -159,20 +159,20 @@ impl<S: StateMachine> Record<S> {
 
     /// Returns the number of client operations in flight. Operations issued on a node are excluded,
     /// because they never complete if that node crashes.
-    pub(crate) fn in_flight(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         let is_in_flight =
             |entry: &&Entry<S>| entry.client >= CLIENT_ID_BASE && entry.ended.is_none();
         self.lock().iter().filter(is_in_flight).count()
     }
 
     /// Returns a copy of all operations recorded so far.
-    pub(crate) fn entries(&self) -> Vec<Entry<S>> {
+    pub fn entries(&self) -> Vec<Entry<S>> {
         self.lock().clone()
     }
 }
 
 /// Converts the history for the replay checker, leaving out operations that definitely failed.
-pub(crate) fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
+pub fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
     let not_failed = entries.iter().filter(|entry| entry.end() != OpOutcome::Fail);
     not_failed
         .map(|entry| {
@@ -189,7 +189,7 @@ pub(crate) fn typed<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Typed<S>> {
 }
 
 /// Converts the history to events whose values are the `Debug` output of operations and results.
-pub(crate) fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
+pub fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
     let mut events = Vec::new();
     for entry in entries {
         let f = match &entry.op {

@@ -7,7 +7,8 @@
 //! Clients use their own random stream, so removing a fault from a plan does not change the
 //! operations that they generate.
 
-pub(crate) mod history;
+pub mod history;
+pub mod watcher;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,7 +31,7 @@ use crate::{
 
 /// Creates the clients of a run and records their operations.
 #[derive(Clone)]
-pub(crate) struct Clients<S: StateMachine> {
+pub struct Clients<S: StateMachine> {
     cluster: Arc<Cluster<S>>,
     record: Record<S>,
     mode: Mode,
@@ -38,8 +39,8 @@ pub(crate) struct Clients<S: StateMachine> {
 }
 
 /// One simulated client and its routing state.
-pub(crate) struct SimClient<S: StateMachine> {
-    pub(crate) host: Host,
+pub struct SimClient<S: StateMachine> {
+    pub host: Host,
     routing: RoutingPolicy,
     /// One library client per preferred node. Each tries that node before the others.
     clients: Vec<(Host, Client<Subject<S>>)>,
@@ -53,7 +54,7 @@ pub(crate) struct SimClient<S: StateMachine> {
 
 impl<S: StateMachine> SimClient<S> {
     /// Returns the library client that prefers the first node.
-    pub(crate) fn primary_client(&self) -> Client<Subject<S>> {
+    pub fn primary_client(&self) -> Client<Subject<S>> {
         self.clients[0].1.clone()
     }
 
@@ -122,12 +123,12 @@ impl<S: StateMachine> SimClient<S> {
 }
 
 impl<S: StateMachine> Clients<S> {
-    pub(crate) fn new(cluster: Arc<Cluster<S>>, record: Record<S>, mode: Mode) -> Self {
+    pub fn new(cluster: Arc<Cluster<S>>, record: Record<S>, mode: Mode) -> Self {
         Self { cluster, record, mode, last_host: CLIENT_ID_BASE }
     }
 
     /// Creates a client on a new host. It knows the addresses of `nodes` and tries them in order.
-    pub(crate) fn new_client(&mut self, nodes: &[Host], routing: RoutingPolicy) -> SimClient<S> {
+    pub fn new_client(&mut self, nodes: &[Host], routing: RoutingPolicy) -> SimClient<S> {
         let host = self.boot_host();
         let connect = self.connector(host, Duration::from_secs(4));
 
@@ -156,14 +157,14 @@ impl<S: StateMachine> Clients<S> {
     }
 
     /// Starts a new client host.
-    pub(crate) fn boot_host(&mut self) -> Host {
+    pub fn boot_host(&mut self) -> Host {
         self.last_host += 1;
         world::boot(self.last_host);
         self.last_host
     }
 
     /// Returns a function that creates library clients on `host`, given the nodes to try in order.
-    pub(crate) fn connector(
+    pub fn connector(
         &self,
         host: Host,
         deadline: Duration,
@@ -185,17 +186,17 @@ impl<S: StateMachine> Clients<S> {
         }
     }
 
-    pub(crate) fn record(&self) -> &Record<S> {
+    pub fn record(&self) -> &Record<S> {
         &self.record
     }
 
     /// Returns the numbers of all operations that have been invoked.
-    pub(crate) fn operation_numbers(&self) -> BTreeSet<u64> {
+    pub fn operation_numbers(&self) -> BTreeSet<u64> {
         self.record.entries().iter().map(|entry| entry.number).collect()
     }
 
     /// Returns a host ID that none of these clients uses.
-    pub(crate) fn next_host(&self) -> Host {
+    pub fn next_host(&self) -> Host {
         self.last_host + 1
     }
 
@@ -270,7 +271,7 @@ impl<S: StateMachine> Clients<S> {
     }
 
     /// Performs and records one operation. Returns its outcome, and its result if it succeeded.
-    pub(crate) async fn perform(
+    pub async fn perform(
         &self,
         client: &mut SimClient<S>,
         process: u64,

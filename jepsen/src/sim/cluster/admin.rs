@@ -19,7 +19,7 @@ use crate::sim::{Host, SimRuntime, world};
 
 /// The outcome of one step of a rolling upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UpgradeStep {
+pub enum UpgradeStep {
     Restarted { was_graceful: bool },
     AllUpgraded,
 }
@@ -33,17 +33,17 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Marks a node's disk as permanently lost, so that the node gets replaced.
-    pub(crate) fn lose(&self, node: Host) {
+    pub fn lose(&self, node: Host) {
         *self.lost_node() = Some(node);
     }
 
     /// Returns the lost node that is waiting to be replaced, if any.
-    pub(crate) fn missing(&self) -> Option<Host> {
+    pub fn missing(&self) -> Option<Host> {
         *self.lost_node()
     }
 
     /// Tries to replace the lost node, if any. Returns `true` if no node is missing afterwards.
-    pub(crate) async fn replace(self: &Arc<Self>) -> bool {
+    pub async fn replace(self: &Arc<Self>) -> bool {
         let Some(lost) = self.missing() else { return true };
         let Some(leader) = self.leader() else { return false };
         let Some(status) = self.status(leader) else { return false };
@@ -95,14 +95,14 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Provisions a host with the next free ID, for a node that will join later.
-    pub(crate) fn provision_next(&self) -> Host {
+    pub fn provision_next(&self) -> Host {
         let node = self.all().into_iter().max().unwrap_or(0) + 1;
         self.provision(node, HostKind::Added);
         node
     }
 
     /// Adds a voter. Returns `None` if there is no leader or it does not respond.
-    pub(crate) async fn add(self: &Arc<Self>) -> Option<Result<(), Error>> {
+    pub async fn add(self: &Arc<Self>) -> Option<Result<(), Error>> {
         let leader = self.leader()?;
         let new_node = self.spare_node().await;
         let address = self.address_of(new_node);
@@ -124,7 +124,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Removes a member, and retires it on success. Returns `None` if there is no leader or it does
     /// not respond.
-    pub(crate) async fn remove(self: &Arc<Self>, node: Host) -> Option<Result<(), Error>> {
+    pub async fn remove(self: &Arc<Self>, node: Host) -> Option<Result<(), Error>> {
         let leader = self.leader()?;
         let removed =
             self.ask(leader, move |running| async move { running.remove(node).await }).await;
@@ -139,7 +139,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Restarts one outdated node on the new application version.
-    pub(crate) async fn upgrade_next(self: &Arc<Self>) -> UpgradeStep {
+    pub async fn upgrade_next(self: &Arc<Self>) -> UpgradeStep {
         let outdated = self.outdated_nodes();
         // Upgrade the leader last, as the manual recommends.
         let leader = self.leader();
@@ -154,8 +154,8 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Takes a backup through `node`. Returns whether it succeeded.
-    pub(crate) async fn back_up(&self, node: Host) -> bool {
-        let file = Arc::new(TempBackupFile::new());
+    pub async fn back_up(&self, node: Host) -> bool {
+        let file = Arc::new(TempBackupFile::unique());
         let requested_at = world::now();
         // The task shares ownership of the file, because it may keep writing after the call times
         // out.

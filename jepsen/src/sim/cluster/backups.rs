@@ -15,8 +15,8 @@ use sixbells::storage::LogId;
 
 /// A backup taken during a run. Clones share the file, which is deleted with the last clone.
 #[derive(Clone, Debug)]
-pub(crate) struct BackupFile {
-    pub(crate) file: Arc<TempBackupFile>,
+pub struct BackupFile {
+    pub file: Arc<TempBackupFile>,
     /// When the backup was requested. It must contain every write acknowledged before this time.
     pub asked: Duration,
     /// The last log entry that the backup includes.
@@ -25,14 +25,14 @@ pub(crate) struct BackupFile {
 
 impl BackupFile {
     /// Returns the path of the backup file.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.file.0
     }
 }
 
 /// A temporary file that is deleted on drop.
 #[derive(Debug)]
-pub(crate) struct TempBackupFile(pub(crate) PathBuf);
+pub struct TempBackupFile(pub PathBuf);
 
 impl Drop for TempBackupFile {
     fn drop(&mut self) {
@@ -42,7 +42,7 @@ impl Drop for TempBackupFile {
 }
 
 impl TempBackupFile {
-    pub(crate) fn new() -> Self {
+    pub fn unique() -> Self {
         // Containers may share the directory, and their processes may have the same ID.
         let unique = RandomState::new().hash_one(());
         Self(env::temp_dir().join(format!("sixbells-sim-{unique:016x}.backup")))

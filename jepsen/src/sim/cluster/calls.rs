@@ -21,7 +21,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Runs an async closure against a strong-mode node, on that node's host. Returns `None` if the
     /// node is down, dies during the call, or does not respond in time.
     #[doc(alias = "call")]
-    pub(crate) async fn ask<T, A>(
+    pub async fn ask<T, A>(
         &self,
         node: Host,
         call: impl FnOnce(Arc<Node<Subject<S>>>) -> A,
@@ -35,7 +35,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Like [`ask`](Self::ask), but for a node in either mode.
-    pub(crate) async fn ask_any<T, A>(
+    pub async fn ask_any<T, A>(
         &self,
         node: Host,
         call: impl FnOnce(RunningNode<S>) -> A,
@@ -60,22 +60,22 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the status of a running strong-mode node.
-    pub(crate) fn status(&self, node: Host) -> Option<Status> {
+    pub fn status(&self, node: Host) -> Option<Status> {
         self.inspect(node, RunningNode::status)
     }
 
     /// Whether a strong-mode node is running, and passes its readiness probe.
-    pub(crate) fn is_ready(&self, node: Host) -> bool {
+    pub fn is_ready(&self, node: Host) -> bool {
         self.inspect(node, |running| Some(running.clone().strong()?.ready().is_ok())) == Some(true)
     }
 
     /// Returns the status of a running eventual-mode node.
-    pub(crate) fn eventual_status(&self, node: Host) -> Option<EventualStatus> {
+    pub fn eventual_status(&self, node: Host) -> Option<EventualStatus> {
         self.inspect(node, RunningNode::eventual_status)
     }
 
     /// Returns a node's number of applied commands, their hash chain, and its serialized state.
-    pub(crate) async fn summary(&self, node: Host) -> Option<(u64, u64, Vec<u8>)> {
+    pub async fn summary(&self, node: Host) -> Option<(u64, u64, Vec<u8>)> {
         match self.read_local(node, Question::Summary).await? {
             Answer::Summary { position, chain, machine } => Some((position, chain, machine)),
             Answer::Machine(_) | Answer::Order(_) => None,
@@ -83,7 +83,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the operation numbers of a node's applied commands, in apply order.
-    pub(crate) async fn order(&self, node: Host) -> Option<Vec<u64>> {
+    pub async fn order(&self, node: Host) -> Option<Vec<u64>> {
         match self.read_local(node, Question::Order).await? {
             Answer::Order(order) => Some(order),
             Answer::Machine(_) | Answer::Summary { .. } => None,
@@ -101,7 +101,7 @@ impl<S: StateMachine> Cluster<S> {
     ///
     /// Eventual mode has no leader. The first running node is returned instead, so that faults
     /// aimed at the leader still have a target.
-    pub(crate) fn leader(&self) -> Option<Host> {
+    pub fn leader(&self) -> Option<Host> {
         if self.mode() == Mode::Eventual {
             return self.active_nodes().into_iter().find(|node| self.is_up(*node));
         }
@@ -111,7 +111,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the voters according to the node with the highest applied log ID.
-    pub(crate) fn voters(&self) -> BTreeSet<Host> {
+    pub fn voters(&self) -> BTreeSet<Host> {
         let statuses = self.active_nodes().into_iter().filter_map(|node| self.status(node));
         let latest = statuses.max_by_key(|status| status.applied);
         latest.map(|status| status.voters.into_keys().collect()).unwrap_or_default()

@@ -11,13 +11,13 @@
 //! - A node may stop itself only if the simulation gave it a reason, such as a failing disk. Any
 //!   other exit is reported to the oracles as unexpected.
 
-pub(crate) mod admin;
-pub(crate) mod backups;
-pub(crate) mod calls;
-pub(crate) mod observer;
-pub(crate) mod process;
-pub(crate) mod replicas;
-pub(crate) mod upgrade;
+pub mod admin;
+pub mod backups;
+pub mod calls;
+pub mod observer;
+pub mod process;
+pub mod replicas;
+pub mod upgrade;
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,7 @@ use std::{
 use sixbells::{Config, ErrorCode, Mode, Refusal, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
-pub(crate) use self::process::CLUSTER;
+pub use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
     process::{NodeExit, RunningNode, StartFn, StartOptions, environment, start_strong, starter},
@@ -104,38 +104,38 @@ impl<S: StateMachine> HostState<S> {
 
 /// How a cluster is bootstrapped.
 #[derive(Debug)]
-pub(crate) struct BootstrapOptions<S: StateMachine> {
+pub struct BootstrapOptions<S: StateMachine> {
     /// Starts a node on the new application version, in the plan's mode.
-    pub(crate) start: StartFn<S>,
+    pub start: StartFn<S>,
     /// The old application version that the founders run.
-    pub(crate) old_version: Option<OldVersion<S>>,
+    pub old_version: Option<OldVersion<S>>,
     /// The backup that node 1 restores.
-    pub(crate) backup: Option<PathBuf>,
+    pub backup: Option<PathBuf>,
 }
 
 impl<S: StateMachine> BootstrapOptions<S> {
     /// Returns the options for an empty strong-mode cluster on the new application version.
-    pub(crate) fn strong() -> Self {
+    pub fn strong() -> Self {
         Self { start: start_strong::<S, S>, old_version: None, backup: None }
     }
 
     /// Like [`strong`](Self::strong), but for either mode.
-    pub(crate) fn in_mode(mode: Mode) -> Self {
+    pub fn in_mode(mode: Mode) -> Self {
         Self { start: starter::<S, S>(mode), ..Self::strong() }
     }
 }
 
 /// A write with an idempotency key that is retried later.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct AcknowledgedKey {
+pub struct AcknowledgedKey {
     /// The operation number, which determines the key.
-    pub(crate) number: u64,
+    pub number: u64,
     /// When the write was acknowledged.
-    pub(crate) at: Duration,
+    pub at: Duration,
 }
 
 /// The hosts and node processes of a simulation.
-pub(crate) struct Cluster<S: StateMachine> {
+pub struct Cluster<S: StateMachine> {
     /// The network that connects nodes and clients.
     pub network: SimNetwork,
     plan: Plan,
@@ -179,12 +179,12 @@ pub fn address(node: Host) -> String {
 
 impl<S: StateMachine> Cluster<S> {
     /// Creates the plan's hosts without starting any node.
-    pub(crate) fn new(plan: &Plan, bug: Option<Bug>) -> Arc<Self> {
+    pub fn new(plan: &Plan, bug: Option<Bug>) -> Arc<Self> {
         Self::with_bootstrap(plan, bug, BootstrapOptions::in_mode(plan.mode))
     }
 
     /// Like [`new`](Self::new), but can bootstrap from an old application version or a backup.
-    pub(crate) fn with_bootstrap(
+    pub fn with_bootstrap(
         plan: &Plan,
         bug: Option<Bug>,
         bootstrap: BootstrapOptions<S>,
@@ -222,17 +222,17 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns whether the plan leaves all monotonic clocks alone. Wall clocks may still be wrong.
-    pub(crate) fn has_steady_clocks(&self) -> bool {
+    pub fn has_steady_clocks(&self) -> bool {
         self.plan.has_steady_clocks()
     }
 
     /// Returns whether the run leaves both monotonic clocks and wall clocks alone.
-    pub(crate) fn has_accurate_clocks(&self) -> bool {
+    pub fn has_accurate_clocks(&self) -> bool {
         self.has_steady_clocks() && !self.has_wrong_wall_clocks.load(Ordering::Relaxed)
     }
 
     /// Announces that a scenario will set a wall clock wrong.
-    pub(crate) fn expect_wrong_wall_clocks(&self) {
+    pub fn expect_wrong_wall_clocks(&self) {
         self.has_wrong_wall_clocks.store(true, Ordering::Relaxed);
     }
 
@@ -243,28 +243,28 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the consistency mode.
-    pub(crate) fn mode(&self) -> Mode {
+    pub fn mode(&self) -> Mode {
         self.plan.mode
     }
 
     /// Returns the network conditions that apply when no fault is active.
-    pub(crate) fn baseline_links(&self) -> Links {
+    pub fn baseline_links(&self) -> Links {
         self.plan.links.clone()
     }
 
     /// Returns the configuration that nodes start with.
-    pub(crate) fn config(&self) -> Config {
+    pub fn config(&self) -> Config {
         self.config.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Changes the configuration of all nodes. It takes effect when a node next starts.
-    pub(crate) fn configure(&self, change: impl FnOnce(&mut Config)) {
+    pub fn configure(&self, change: impl FnOnce(&mut Config)) {
         change(&mut self.config.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Overrides a node's `peers` setting, or restores the original if `None`. It takes effect at
     /// the node's next start, with the addresses that the peers have at that time.
-    pub(crate) fn set_peers(&self, node: Host, peers: Option<Vec<Host>>) {
+    pub fn set_peers(&self, node: Host, peers: Option<Vec<Host>>) {
         let mut overrides = self.peer_overrides.lock().unwrap_or_else(PoisonError::into_inner);
         match peers {
             Some(peers) => overrides.insert(node, peers),
@@ -273,79 +273,79 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns whether a client watches the cluster throughout the run.
-    pub(crate) fn is_watched(&self) -> bool {
+    pub fn is_watched(&self) -> bool {
         self.plan.watched
     }
 
     /// Returns the number of founders.
-    pub(crate) fn initial_size(&self) -> u64 {
+    pub fn initial_size(&self) -> u64 {
         self.plan.nodes
     }
 
     /// Returns whether `node` was a founder.
-    pub(crate) fn is_initial(&self, node: Host) -> bool {
+    pub fn is_initial(&self, node: Host) -> bool {
         self.lock().get(&node).is_some_and(|server| server.kind == HostKind::InitialMember)
     }
 
     /// Locks the slot for the node that lost its disk and has not been replaced yet.
-    pub(crate) fn lost_node(&self) -> MutexGuard<'_, Option<Host>> {
+    pub fn lost_node(&self) -> MutexGuard<'_, Option<Host>> {
         self.lost_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the slot for the node that joins through seeds.
-    pub(crate) fn joiner(&self) -> MutexGuard<'_, Option<Host>> {
+    pub fn joiner(&self) -> MutexGuard<'_, Option<Host>> {
         self.joiner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the list of backups taken so far.
-    pub(crate) fn backups(&self) -> MutexGuard<'_, Vec<BackupFile>> {
+    pub fn backups(&self) -> MutexGuard<'_, Vec<BackupFile>> {
         self.backups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the list of keys that a later backup must contain.
-    pub(crate) fn acknowledged_keys(&self) -> MutexGuard<'_, Vec<AcknowledgedKey>> {
+    pub fn acknowledged_keys(&self) -> MutexGuard<'_, Vec<AcknowledgedKey>> {
         self.acknowledged_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the backup that node 1 restores when it next starts.
-    pub(crate) fn set_restore_backup(&self, backup: Option<PathBuf>) {
+    pub fn set_restore_backup(&self, backup: Option<PathBuf>) {
         *self.restore_from.lock().unwrap_or_else(PoisonError::into_inner) = backup;
     }
 
     /// Returns the old application version, if the cluster started on one.
-    pub(crate) fn old_version(&self) -> Option<OldVersion<S>> {
+    pub fn old_version(&self) -> Option<OldVersion<S>> {
         self.bootstrap.old_version
     }
 
     /// Returns the nodes that still run the old application version.
-    pub(crate) fn outdated_nodes(&self) -> Vec<Host> {
+    pub fn outdated_nodes(&self) -> Vec<Host> {
         let servers = self.lock();
         let outdated = servers.iter().filter(|(_, s)| s.outdated && !s.retired);
         outdated.map(|(node, _)| *node).collect()
     }
 
     /// Makes `node` run the new application version from its next start.
-    pub(crate) fn use_new_version(&self, node: Host) {
+    pub fn use_new_version(&self, node: Host) {
         self.set_version(node, AppVersion::New);
     }
 
     /// Selects the application version for the node's next start. If the run has no old version,
     /// the node always runs the new one.
-    pub(crate) fn set_version(&self, node: Host, version: AppVersion) {
+    pub fn set_version(&self, node: Host, version: AppVersion) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.outdated = version == AppVersion::Old && self.bootstrap.old_version.is_some();
         }
     }
 
     /// Makes `node` start with forced recovery, declaring the members in `lost` permanently lost.
-    pub(crate) fn set_forced_recovery(&self, node: Host, lost: &[Host]) {
+    pub fn set_forced_recovery(&self, node: Host, lost: &[Host]) {
         *self.forced_recovery.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((node, lost.to_vec()));
         self.reinstate(node);
     }
 
     /// Lets the supervisor start a retired node again, with its existing disk.
-    pub(crate) fn reinstate(&self, node: Host) {
+    pub fn reinstate(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.retired = false;
         }
@@ -379,32 +379,32 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns all nodes, including retired ones.
-    pub(crate) fn all(&self) -> Vec<Host> {
+    pub fn all(&self) -> Vec<Host> {
         self.lock().keys().copied().collect()
     }
 
     /// Returns the nodes that have not been retired, whether or not they are currently up.
-    pub(crate) fn active_nodes(&self) -> Vec<Host> {
+    pub fn active_nodes(&self) -> Vec<Host> {
         self.lock().iter().filter(|(_, s)| !s.retired).map(|(node, _)| *node).collect()
     }
 
     /// Returns whether `node` is running.
-    pub(crate) fn is_up(&self, node: Host) -> bool {
+    pub fn is_up(&self, node: Host) -> bool {
         self.lock().get(&node).is_some_and(|server| server.running.is_some())
     }
 
     /// Returns a node's disk.
-    pub(crate) fn disk(&self, node: Host) -> Option<SimDisk> {
+    pub fn disk(&self, node: Host) -> Option<SimDisk> {
         self.lock().get(&node).map(|server| server.disk.clone())
     }
 
     /// Creates an empty disk for `node` without attaching it.
-    pub(crate) fn new_disk(&self, node: Host) -> SimDisk {
+    pub fn new_disk(&self, node: Host) -> SimDisk {
         SimDisk::new(node, self.plan.sync.clone())
     }
 
     /// Attaches `disk` to `node` for its next start.
-    pub(crate) fn swap_disk(&self, node: Host, disk: SimDisk) {
+    pub fn swap_disk(&self, node: Host, disk: SimDisk) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.disk = disk;
             server.final_count = 0;
@@ -412,20 +412,20 @@ impl<S: StateMachine> Cluster<S> {
         }
     }
 
-    pub(crate) fn running(&self, node: Host) -> Option<RunningNode<S>> {
+    pub fn running(&self, node: Host) -> Option<RunningNode<S>> {
         self.lock().get(&node).and_then(|server| server.running.clone())
     }
 
     /// Allows the node's current process to stop itself without failing the run. A later process
     /// may do so only if the disk is still failing when it starts.
-    pub(crate) fn expect_exit(&self, node: Host) {
+    pub fn expect_exit(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.expected_exit = Some(server.incarnation);
         }
     }
 
     /// Like [`expect_exit`](Self::expect_exit), but allows only an exit that reports a disk error.
-    pub(crate) fn expect_disk_error(&self, node: Host) {
+    pub fn expect_disk_error(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.expected_disk_error = Some(server.incarnation);
         }
@@ -440,7 +440,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the options for the node's next start.
-    pub(crate) fn start_options(&self, node: Host) -> StartOptions {
+    pub fn start_options(&self, node: Host) -> StartOptions {
         let listen_addr = self.address_of(node);
         // If the only founder loses its disk, none of its configured peers can tell it that
         // the cluster already exists. Give it no `peers`, or it would bootstrap a second cluster.
@@ -496,7 +496,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Starts a node's process, and waits until it is running or has exited.
     ///
     /// A replica starts in the background, because an empty one waits for a majority.
-    pub(crate) async fn start(self: &Arc<Self>, node: Host) {
+    pub async fn start(self: &Arc<Self>, node: Host) {
         if !self.has_replicas() {
             return self.start_process(node).await;
         }
@@ -690,7 +690,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Kills a node as `kill -9` would, and keeps it down until the given time. Unsynced writes
     /// survive in the page cache.
-    pub(crate) fn kill(&self, node: Host, restart_at: Duration) {
+    pub fn kill(&self, node: Host, restart_at: Duration) {
         self.terminate(node, restart_at);
         if let Some(disk) = self.disk(node) {
             disk.exit();
@@ -698,7 +698,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Cuts a host's power, and keeps it down until the given time. Unsynced writes may be lost.
-    pub(crate) fn power_off(&self, node: Host, restart_at: Duration) {
+    pub fn power_off(&self, node: Host, restart_at: Duration) {
         self.terminate(node, restart_at);
         if let Some(disk) = self.disk(node) {
             disk.crash();
@@ -712,7 +712,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Shuts a node down gracefully, and keeps it down until the given time. Returns `false` if the
     /// shutdown did not complete in time.
-    pub(crate) async fn shut_down(self: &Arc<Self>, node: Host, restart_at: Duration) -> bool {
+    pub async fn shut_down(self: &Arc<Self>, node: Host, restart_at: Duration) -> bool {
         let was_running = self.running(node).is_some();
         if let Some(server) = self.lock().get_mut(&node) {
             server.down_until = server.down_until.max(restart_at);
@@ -725,7 +725,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Kills a node and stops the supervisor from restarting it.
-    pub(crate) fn retire(&self, node: Host) {
+    pub fn retire(&self, node: Host) {
         self.kill(node, Duration::ZERO);
         if let Some(server) = self.lock().get_mut(&node) {
             server.retired = true;
@@ -733,7 +733,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Heals all disks and allows all nodes to restart immediately.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         for server in self.lock().values_mut() {
             server.down_until = Duration::ZERO;
             server.disk.heal();
@@ -762,7 +762,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Restarts nodes whose downtime has elapsed, until the run ends. In eventual mode, it also
     /// checks each node's status.
-    pub(crate) async fn supervise(self: Arc<Self>) {
+    pub async fn supervise(self: Arc<Self>) {
         loop {
             if self.plan.mode == Mode::Eventual {
                 self.check_statuses();

@@ -14,10 +14,10 @@ use crate::{
 
 /// State machine hooks that report to the current thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SimObserver;
+pub struct SimObserver;
 
 /// State machine `S`, instrumented for simulation.
-pub(crate) type Subject<S> = instrumented::Subject<S, SimObserver>;
+pub type Subject<S> = instrumented::Subject<S, SimObserver>;
 
 /// The node that diverges when [`Bug::NondeterministicApply`] is injected.
 const DIVERGING_NODE: Host = 2;

@@ -2,7 +2,7 @@
 //!
 //! [`RunningNode`] wraps a strong-mode or eventual-mode node, so that most of the simulator does
 //! not depend on the mode. Its methods must run on the node's own host. The
-//! [`cluster`](crate::sim::cluster) ensures that, and also handles restarts.
+//! `cluster` ensures that, and also handles restarts.
 
 use std::{
     fmt,
@@ -27,27 +27,27 @@ use crate::sim::{
 };
 
 /// The name of every simulated cluster.
-pub(crate) const CLUSTER: &str = "simulated";
+pub const CLUSTER: &str = "simulated";
 
 /// The options for starting a node, independent of its application version.
-pub(crate) struct StartOptions {
-    pub(crate) node: Host,
-    pub(crate) listen: String,
-    pub(crate) config: Config,
+pub struct StartOptions {
+    pub node: Host,
+    pub listen: String,
+    pub config: Config,
     /// The founders. Empty for a node that joins later.
-    pub(crate) peers: Vec<(Host, String)>,
+    pub peers: Vec<(Host, String)>,
     /// The addresses through which the node joins by itself.
-    pub(crate) seeds: Option<Vec<String>>,
+    pub seeds: Option<Vec<String>>,
     /// The backup to restore.
-    pub(crate) backup: Option<PathBuf>,
+    pub backup: Option<PathBuf>,
     /// The members to declare lost in a forced recovery.
-    pub(crate) lost: Vec<Host>,
+    pub lost: Vec<Host>,
     /// The preferred leader.
-    pub(crate) preferred_leader: Option<Host>,
+    pub preferred_leader: Option<Host>,
     /// Identifies the executable. A node with another one than before checks its replay.
-    pub(crate) executable: u64,
+    pub executable: u64,
     /// Set if the node is a replica, which ignores `node` and `peers`.
-    pub(crate) replica: Option<ReplicaSettings>,
+    pub replica: Option<ReplicaSettings>,
 }
 
 impl StartOptions {
@@ -84,7 +84,7 @@ impl StartOptions {
 }
 
 /// A running node in either mode.
-pub(crate) enum RunningNode<S: StateMachine> {
+pub enum RunningNode<S: StateMachine> {
     /// A strong-mode node.
     Strong(Arc<Node<Subject<S>>>),
     /// An eventual-mode node.
@@ -110,7 +110,7 @@ impl<S: StateMachine> fmt::Debug for RunningNode<S> {
 }
 
 /// Builds a node's environment from the simulated disk, log and network.
-pub(crate) fn environment(
+pub fn environment(
     node: Host,
     address: String,
     disk: SimDisk,
@@ -131,8 +131,8 @@ pub(crate) type StartFn<S> = fn(StartOptions, Environment) -> StartFuture<S>;
 
 /// Returns the function that starts a node of state machine `M` in `mode`.
 ///
-/// A user's test names [`start_strong`] instead, so that it does not compile eventual mode.
-pub(crate) fn starter<S: StateMachine, M: StateMachine>(mode: Mode) -> StartFn<S> {
+/// A user's test names `start_strong` instead, so that it does not compile eventual mode.
+pub fn starter<S: StateMachine, M: StateMachine>(mode: Mode) -> StartFn<S> {
     match mode {
         Mode::Strong => start_strong::<S, M>,
         Mode::Eventual => start_eventual::<S, M>,
@@ -163,7 +163,7 @@ fn start_eventual<S: StateMachine, M: StateMachine>(
 
 impl<S: StateMachine> RunningNode<S> {
     /// Returns a handle for reading and writing through this node.
-    pub(crate) fn handle(&self) -> Handle<Subject<S>> {
+    pub fn handle(&self) -> Handle<Subject<S>> {
         match self {
             RunningNode::Strong(node) => node.handle(),
             RunningNode::Eventual(node) => node.handle(),
@@ -171,7 +171,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Waits until the node stops, and returns the reason.
-    pub(crate) async fn stopped(&self) -> String {
+    pub async fn stopped(&self) -> String {
         match self {
             RunningNode::Strong(node) => node.stopped().await,
             RunningNode::Eventual(node) => node.stopped().await,
@@ -179,7 +179,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Like [`stopped`](Self::stopped), but also returns the fault's code.
-    pub(crate) async fn wait_for_exit(&self) -> NodeExit {
+    pub async fn wait_for_exit(&self) -> NodeExit {
         let reason = self.stopped().await;
         let code = match self {
             RunningNode::Strong(node) => node.fault_code(),
@@ -190,7 +190,7 @@ impl<S: StateMachine> RunningNode<S> {
 
     /// Consumes the pending revocation notices, and returns them as (notice number, operation
     /// number). Strong mode has none.
-    pub(crate) async fn drain_revocations(&self) -> Vec<(u64, u64)> {
+    pub async fn drain_revocations(&self) -> Vec<(u64, u64)> {
         let mut revoked = Vec::new();
         if let RunningNode::Eventual(node) = self {
             let mut notices = node.revoked_answers(0);
@@ -205,7 +205,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Writes a backup.
-    pub(crate) async fn backup(&self, path: &Path) -> Result<Backup, Error> {
+    pub async fn backup(&self, path: &Path) -> Result<Backup, Error> {
         match self {
             RunningNode::Strong(node) => node.backup(path).await,
             RunningNode::Eventual(node) => node.backup(path).await,
@@ -213,7 +213,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Shuts the node down gracefully.
-    pub(crate) async fn shutdown(&self) {
+    pub async fn shutdown(&self) {
         match self {
             RunningNode::Strong(node) => node.shutdown().await,
             RunningNode::Eventual(node) => node.shutdown().await,
@@ -221,7 +221,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the node if it is in strong mode.
-    pub(crate) fn strong(self) -> Option<Arc<Node<Subject<S>>>> {
+    pub fn strong(self) -> Option<Arc<Node<Subject<S>>>> {
         match self {
             RunningNode::Strong(node) => Some(node),
             RunningNode::Eventual(_) => None,
@@ -229,7 +229,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the node if it is in eventual mode.
-    pub(crate) fn eventual(self) -> Option<Arc<EventualNode<Subject<S>>>> {
+    pub fn eventual(self) -> Option<Arc<EventualNode<Subject<S>>>> {
         match self {
             RunningNode::Strong(_) => None,
             RunningNode::Eventual(node) => Some(node),
@@ -237,7 +237,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the status of a strong-mode node.
-    pub(crate) fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<Status> {
         match self {
             RunningNode::Strong(node) => Some(node.status()),
             RunningNode::Eventual(_) => None,
@@ -245,7 +245,7 @@ impl<S: StateMachine> RunningNode<S> {
     }
 
     /// Returns the status of an eventual-mode node.
-    pub(crate) fn eventual_status(&self) -> Option<EventualStatus> {
+    pub fn eventual_status(&self) -> Option<EventualStatus> {
         match self {
             RunningNode::Strong(_) => None,
             RunningNode::Eventual(node) => Some(node.status()),
@@ -254,14 +254,14 @@ impl<S: StateMachine> RunningNode<S> {
 }
 
 /// Why a node's process exited.
-pub(crate) enum NodeExit {
+pub enum NodeExit {
     StartFailed(StartError),
     Stopped { code: Option<ErrorCode>, reason: String },
 }
 
 impl NodeExit {
     /// Returns the code of the fault that stopped the node, even if it was still joining.
-    pub(crate) fn fault_code(&self) -> Option<ErrorCode> {
+    pub fn fault_code(&self) -> Option<ErrorCode> {
         match self {
             Self::Stopped { code, .. } => *code,
             Self::StartFailed(StartError::Join(error @ Error::Stopped(_))) => Some(error.code()),

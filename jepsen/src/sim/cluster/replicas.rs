@@ -24,43 +24,43 @@ const ID_STEP: u64 = 100;
 pub(crate) const STAGING_HOSTS: Host = 900;
 
 #[derive(Clone)]
-pub(crate) struct ReplicaSettings {
-    pub(crate) list: Vec<String>,
-    pub(crate) may_bootstrap: bool,
-    pub(crate) heal_interval: Duration,
+pub struct ReplicaSettings {
+    pub list: Vec<String>,
+    pub may_bootstrap: bool,
+    pub heal_interval: Duration,
 }
 
-pub(crate) fn position_of(host: Host) -> u64 {
+pub fn position_of(host: Host) -> u64 {
     host % ID_STEP
 }
 
 impl<S: StateMachine> Cluster<S> {
     /// Makes the nodes start as replicas from now on.
-    pub(crate) fn use_replicas(&self, heal_interval: Duration) {
+    pub fn use_replicas(&self, heal_interval: Duration) {
         let list = (1..=self.plan.nodes).map(address).collect();
         *self.replica_settings() =
             Some(ReplicaSettings { list, may_bootstrap: true, heal_interval });
     }
 
-    pub(crate) fn forbid_bootstrap(&self) {
+    pub fn forbid_bootstrap(&self) {
         if let Some(settings) = self.replica_settings().as_mut() {
             settings.may_bootstrap = false;
         }
     }
 
-    pub(crate) fn has_replicas(&self) -> bool {
+    pub fn has_replicas(&self) -> bool {
         self.replica_settings().is_some()
     }
 
     /// Whether the volume of `host` delays the healing of other replicas.
-    pub(crate) fn has_recent_disk(&self, host: Host) -> bool {
+    pub fn has_recent_disk(&self, host: Host) -> bool {
         self.replica_settings().as_ref().is_some_and(|it| !it.heal_interval.is_zero())
             && self.disk(host).is_some_and(|disk| disk.has_file("healed"))
     }
 
     /// Whether the replica at `position` passes its readiness probe on a volume that was never
     /// detached. A remounted volume can be ready just before the leader replaces it.
-    pub(crate) fn is_ready_on_own_volume(&self, position: u64) -> bool {
+    pub fn is_ready_on_own_volume(&self, position: u64) -> bool {
         let host = self.host_at(position);
         let was_detached = self.lock().get(&host).is_none_or(|server| server.was_detached);
         !was_detached && self.is_ready(host)
@@ -71,13 +71,13 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the host whose volume is mounted at `position`.
-    pub(crate) fn host_at(&self, position: u64) -> Host {
+    pub fn host_at(&self, position: u64) -> Host {
         let mut active = self.active_nodes().into_iter();
         active.find(|host| position_of(*host) == position).unwrap_or(position)
     }
 
     /// Returns the hosts that have a detached volume of `position`, oldest first.
-    pub(crate) fn detached_volumes(&self, position: u64) -> Vec<Host> {
+    pub fn detached_volumes(&self, position: u64) -> Vec<Host> {
         let mut hosts = self.all();
         hosts.retain(|host| {
             position_of(*host) == position
@@ -89,13 +89,13 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Restarts the replica at `position` on an empty volume.
-    pub(crate) fn mount_empty(&self, position: u64) {
+    pub fn mount_empty(&self, position: u64) {
         self.switch_host(STAGING_HOSTS + position, |host| self.clear_host(host));
     }
 
     /// Flips a bit on the volume of a running replica, and restarts it. Returns whether it must
     /// heal.
-    pub(crate) fn corrupt_volume(&self, host: Host) -> bool {
+    pub fn corrupt_volume(&self, host: Host) -> bool {
         if !self.is_up(host) {
             return false;
         }
@@ -111,7 +111,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Restarts a replica on the detached volume of `host`.
-    pub(crate) fn remount(&self, host: Host) {
+    pub fn remount(&self, host: Host) {
         self.switch_host(host, |host| self.reinstate(host));
     }
 

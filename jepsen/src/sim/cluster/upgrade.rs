@@ -26,8 +26,8 @@ type WriteFn<S> = fn(
 type WriteSamplesFn<S> = fn(Client<Subject<S>>, u64, &BTreeSet<String>) -> BoxFuture<'_, u64>;
 
 /// An old application version from which a cluster is upgraded to `S`.
-pub(crate) struct OldVersion<S: StateMachine> {
-    pub(crate) has_lower_release: bool,
+pub struct OldVersion<S: StateMachine> {
+    pub has_lower_release: bool,
     pub(super) start: StartFn<S>,
     write: WriteFn<S>,
     write_samples: WriteSamplesFn<S>,
@@ -49,7 +49,7 @@ impl<S: StateMachine> fmt::Debug for OldVersion<S> {
 
 impl<S: StateMachine> OldVersion<S> {
     /// Creates the version whose state machine is `M`, for strong mode.
-    pub(crate) fn release<M: StateMachine>() -> Self {
+    pub fn release<M: StateMachine>() -> Self {
         Self {
             has_lower_release: M::RELEASE < S::RELEASE,
             start: start_strong::<S, M>,
@@ -59,13 +59,13 @@ impl<S: StateMachine> OldVersion<S> {
     }
 
     /// Like [`release`](Self::release), but for either mode.
-    pub(crate) fn release_in<M: StateMachine>(mode: Mode) -> Self {
+    pub fn release_in<M: StateMachine>(mode: Mode) -> Self {
         Self { start: starter::<S, M>(mode), ..Self::release::<M>() }
     }
 
     /// Sends a command as an old client. Returns `None` if the old version cannot express it
     /// exactly.
-    pub(crate) fn write(
+    pub fn write(
         self,
         client: Client<Subject<S>>,
         command: &Numbered<S>,
@@ -98,7 +98,7 @@ impl<S: StateMachine> OldVersion<S> {
 
 /// One of the two application versions in an upgrade test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AppVersion {
+pub enum AppVersion {
     Old,
     New,
 }

@@ -25,7 +25,7 @@ const PAIRS_MAX: u64 = 200;
 ///
 /// # Errors
 /// Describes the first pair that does not commute.
-pub(crate) fn check<S: StateMachine>(
+pub fn check<S: StateMachine>(
     history: &[Entry<S>],
     order: &[u64],
     contexts: &ApplyTimeline,

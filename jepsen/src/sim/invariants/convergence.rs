@@ -12,7 +12,7 @@ use crate::{
 
 /// Eventual mode: returns the final command order and each member's state, provided that all
 /// members have joined, and have the same operations, of which none is tentative.
-pub(crate) async fn eventual_members<S: StateMachine>(
+pub async fn eventual_members<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Option<(Vec<u64>, Vec<Replica>)> {
     let statuses = || {
@@ -43,7 +43,7 @@ pub(crate) async fn eventual_members<S: StateMachine>(
 
 /// Strong mode: returns each voter's state, provided that all voters have applied their entire log
 /// and are at the same entry.
-pub(crate) async fn strong_members<S: StateMachine>(cluster: &Cluster<S>) -> Option<Vec<Replica>> {
+pub async fn strong_members<S: StateMachine>(cluster: &Cluster<S>) -> Option<Vec<Replica>> {
     let mut members = Vec::new();
     for node in cluster.voters() {
         let Status { applied, last_log_index, .. } = cluster.status(node)?;
@@ -68,7 +68,7 @@ pub(crate) async fn strong_members<S: StateMachine>(cluster: &Cluster<S>) -> Opt
 ///
 /// # Errors
 /// Fails if two members differ, or if there are none.
-pub(crate) fn check_identical(members: &[Replica]) -> Result<(), String> {
+pub fn check_identical(members: &[Replica]) -> Result<(), String> {
     let Some(first) = members.first() else { return Err("there are no replicas".to_owned()) };
     let fingerprint = |member: &Replica| (member.position, member.chain, member.state);
     match members.iter().find(|other| fingerprint(other) != fingerprint(first)) {

@@ -24,7 +24,7 @@ const TIMESTAMP_AHEAD_MAX_MS: u64 = 10_000;
 
 impl<S: StateMachine> Cluster<S> {
     /// Checks the status of every running node, and reports violations to the observer.
-    pub(crate) fn check_statuses(&self) {
+    pub fn check_statuses(&self) {
         let now = u64::try_from(
             (EPOCH + world::wall_clock_offset(world::HARNESS) + world::now()).as_millis(),
         )

@@ -1,6 +1,6 @@
 //! Bounded waits for liveness checks.
 //!
-//! Once the [`nemesis`](crate::sim::nemesis) has healed all faults, the cluster must make progress
+//! Once the `nemesis` has healed all faults, the cluster must make progress
 //! within a fixed amount of simulated time. These helpers poll for a condition, and describe it in
 //! the error if they time out.
 
@@ -30,8 +30,8 @@ const READS_MAX: usize = 20;
 /// A generator that yields this many reads in a row is taken to have no writes.
 const DRAWS_MAX: usize = 1_000;
 
-/// Like [`poll_until`], with a timeout of [`LIVENESS_TIMEOUT`].
-pub(crate) async fn eventually<T>(
+/// Like `poll_until`, with a timeout of `LIVENESS_TIMEOUT`.
+pub async fn eventually<T>(
     timeout_message: &str,
     poll: impl AsyncFnMut() -> Option<T>,
 ) -> Result<T, String> {
@@ -40,7 +40,7 @@ pub(crate) async fn eventually<T>(
 
 /// Polls until the closure returns `Some`. On timeout, returns an error that ends with
 /// `timeout_message`.
-pub(crate) async fn poll_until<T>(
+pub async fn poll_until<T>(
     timeout: Duration,
     timeout_message: &str,
     mut poll: impl AsyncFnMut() -> Option<T>,
@@ -69,7 +69,7 @@ async fn pause_before_retry(
 }
 
 /// Returns the generator's next command, or `None` if it only reads.
-pub(crate) fn next_command<S: StateMachine>(
+pub fn next_command<S: StateMachine>(
     generator: &mut dyn Generator<S>,
     rng: &mut SmallRng,
 ) -> Option<S::Command> {
@@ -80,7 +80,7 @@ pub(crate) fn next_command<S: StateMachine>(
 }
 
 /// Waits until the cluster acknowledges a new write, or a read if the generator has no writes.
-pub(crate) async fn wait_for_write<S: StateMachine>(
+pub async fn wait_for_write<S: StateMachine>(
     cluster: &Cluster<S>,
     suite: &Suite<S>,
     clients: &mut Clients<S>,
@@ -89,7 +89,7 @@ pub(crate) async fn wait_for_write<S: StateMachine>(
 }
 
 /// Like [`wait_for_write`], but with a client that is given only the addresses of `nodes`.
-pub(crate) async fn wait_for_write_via<S: StateMachine>(
+pub async fn wait_for_write_via<S: StateMachine>(
     suite: &Suite<S>,
     clients: &mut Clients<S>,
     nodes: &[Host],

@@ -21,9 +21,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Returns the positions whose only member, in a committed membership, is the mounted voter.
-pub(crate) async fn settled_positions<S: StateMachine>(
-    cluster: &Cluster<S>,
-) -> Option<BTreeSet<u64>> {
+pub async fn settled_positions<S: StateMachine>(cluster: &Cluster<S>) -> Option<BTreeSet<u64>> {
     let status = cluster.ask(cluster.leader()?, async |node| {
         node.handle().read(Question::Summary).await.ok()?;
         let status = node.status();
@@ -66,9 +64,7 @@ async fn confirm_lost_disks<S: StateMachine>(cluster: &Cluster<S>) {
 }
 
 /// Waits until each replica is running, and is the voter and the only member at its position.
-pub(crate) async fn wait_for_full_tolerance<S: StateMachine>(
-    cluster: &Cluster<S>,
-) -> Result<(), String> {
+pub async fn wait_for_full_tolerance<S: StateMachine>(cluster: &Cluster<S>) -> Result<(), String> {
     eventually("not every replica is a voter", async || {
         confirm_lost_disks(cluster).await;
         let is_full = settled_positions(cluster).await?.len() as u64 == cluster.initial_size()

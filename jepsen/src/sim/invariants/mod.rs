@@ -4,11 +4,11 @@
 //! property at specific points of a run. The client history is checked afterwards, by
 //! [`crate::checker`].
 
-pub(crate) mod commutativity;
-pub(crate) mod convergence;
-pub(crate) mod eventual_status;
+pub mod commutativity;
+pub mod convergence;
+pub mod eventual_status;
 mod eventual_storage;
-pub(crate) mod liveness;
-pub(crate) mod membership;
-pub(crate) mod oracle;
-pub(crate) mod split_brain_fence;
+pub mod liveness;
+pub mod membership;
+pub mod oracle;
+pub mod split_brain_fence;

@@ -24,7 +24,7 @@ use crate::{
 
 /// The grace period for detecting a split brain. A member probes once per round and acts on the
 /// result in the next. With the longest timeouts of any plan, a round takes up to six seconds.
-pub(crate) const SPLIT_BRAIN_GRACE: Duration = Duration::from_secs(12);
+pub const SPLIT_BRAIN_GRACE: Duration = Duration::from_secs(12);
 
 /// How long to keep writing after the grace period. It spans several restarts of a node that stops
 /// itself.

@@ -24,7 +24,10 @@ use super::{
         pair_coverage,
     },
 };
-use crate::{machine::digest::digest, nemesis::Link, sim::world::disk::SimDisk};
+use crate::{
+    machine::digest::digest,
+    sim::{Link, world::disk::SimDisk},
+};
 
 /// A fault that fired, and the interval during which it was active.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,7 +42,7 @@ pub struct FiredFault {
 
 /// Injects each step at its offset from `start`, and waits for all of them. Returns the faults that
 /// fired.
-pub(crate) async fn run<S: StateMachine>(
+pub async fn run<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     steps: &[Step],
     start: Duration,
@@ -75,7 +78,7 @@ pub(crate) async fn run<S: StateMachine>(
 }
 
 /// Clears all network, process, clock and disk faults, and resets the network to `links`.
-pub(crate) fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
+pub fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
     buggify::disable_all();
     cluster.network.heal();
     cluster.network.hasten();
@@ -90,7 +93,7 @@ pub(crate) fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
 }
 
 /// Resolves a fault target to a running node, if there is a matching one.
-pub(crate) fn resolve_target<S: StateMachine>(
+pub fn resolve_target<S: StateMachine>(
     cluster: &Cluster<S>,
     fault_target: FaultTarget,
 ) -> Option<Host> {
@@ -234,7 +237,7 @@ fn links_from_pairs(pairs: impl IntoIterator<Item = (Host, Host)>) -> Vec<Link> 
 }
 
 /// Returns the links between two groups of hosts, in both directions.
-pub(crate) fn links_between(left: &[Host], right: &[Host]) -> Vec<Link> {
+pub fn links_between(left: &[Host], right: &[Host]) -> Vec<Link> {
     let pairs = left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
     links_from_pairs(pairs)
 }
@@ -461,7 +464,7 @@ async fn inject_disk_fault<S: StateMachine>(
 
 /// The outcome of an admin operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Attempt {
+pub enum Attempt {
     /// The operation succeeded.
     Done,
     /// The operation was skipped, because it does not apply to the cluster in its current state.
@@ -483,7 +486,7 @@ impl Attempt {
 }
 
 /// Attempts the admin operation that `fault` describes. Other faults are skipped.
-pub(crate) async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) -> Attempt {
+pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) -> Attempt {
     match *fault {
         Fault::Add if cluster.active_nodes().len() < 8 => {
             Attempt::from_response(&cluster.add().await, "a node joined")

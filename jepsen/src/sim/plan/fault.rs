@@ -1,7 +1,7 @@
 //! The faults and admin operations that a simulation can inject.
 //!
 //! A [`Fault`] is plain data: a [`Kind`] with its parameters, which usually include a target
-//! ([`FaultTarget`]). The [`plan`](crate::sim::plan) schedules faults, and the
+//! (`FaultTarget`). The `plan` schedules faults, and the
 //! nemesis injects them. A new fault needs a variant of [`Fault`], a row in the table of kinds, and
 //! an arm in `nemesis::inject`.
 
@@ -148,7 +148,7 @@ pub enum Fault {
 
 /// When in a run a kind of fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// The mode does not support it.
     Never,
     /// During the safety phase, on the main schedule.
@@ -188,7 +188,7 @@ macro_rules! kinds {
             }
 
             #[doc(hidden)]
-            pub(crate) fn phase(self, mode: Mode) -> Phase {
+            pub fn phase(self, mode: Mode) -> Phase {
                 match (self, mode) {
                     $((Kind::$kind, Mode::Strong) => Phase::$strong,
                     (Kind::$kind, Mode::Eventual) => Phase::$eventual,)*
@@ -196,7 +196,7 @@ macro_rules! kinds {
             }
 
             /// Generates a fault of this kind with random parameters, for a cluster of `nodes` nodes.
-            pub(crate) fn draw(self, $rng: &mut SmallRng, nodes: u64) -> Fault {
+            pub fn draw(self, $rng: &mut SmallRng, nodes: u64) -> Fault {
                 let $number = $rng.random_range(0..1_000);
                 let $target = FaultTarget::draw($rng, nodes);
                 match self { $(Kind::$kind => Fault::$kind $(($($parameter),+))?),* }
@@ -263,13 +263,13 @@ kinds! { |rng, target, number|
 impl FaultTarget {
     /// Picks the leader half of the time, and otherwise one of the followers.
     #[doc(hidden)]
-    pub(crate) fn draw(rng: &mut SmallRng, nodes: u64) -> Self {
+    pub fn draw(rng: &mut SmallRng, nodes: u64) -> Self {
         if rng.random_bool(0.5) { Self::Leader } else { Self::Follower(rng.random_range(0..nodes)) }
     }
 }
 
 /// Converts a number of KiB to bytes.
-pub(crate) fn kib(count: u32) -> NonZeroU32 {
+pub fn kib(count: u32) -> NonZeroU32 {
     NonZeroU32::new(count * 1_024).unwrap_or(NonZeroU32::MIN)
 }
 

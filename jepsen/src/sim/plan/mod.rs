@@ -12,9 +12,9 @@
 //! - Every fault ends within the safety phase.
 //! - The generated limits form a valid [`Config`].
 
-pub(crate) mod fault;
-pub(crate) mod shrink;
-pub(crate) mod variation;
+pub mod fault;
+pub mod shrink;
+pub mod variation;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -22,7 +22,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Mode};
 
-pub(crate) use self::fault::{Fault, FaultTarget, Kind, PartitionShape, Phase};
+pub use self::fault::{Fault, FaultTarget, Kind, PartitionShape, Phase};
 use super::world::network::Links;
 
 /// A scheduled fault.
@@ -186,7 +186,7 @@ const fn millis(n: u64) -> Duration {
 }
 
 /// Picks one of `choices`, which must not be empty.
-pub(crate) fn one_of<T: Copy, const N: usize>(rng: &mut SmallRng, choices: [T; N]) -> T {
+pub fn one_of<T: Copy, const N: usize>(rng: &mut SmallRng, choices: [T; N]) -> T {
     *choices.choose(rng).expect("invariant: there is a choice")
 }
 
@@ -304,7 +304,7 @@ impl Plan {
     }
 
     /// Returns whether the cluster must start on the old application version.
-    pub(crate) fn needs_old_version(&self) -> bool {
+    pub fn needs_old_version(&self) -> bool {
         self.starts_on_old_version || self.kinds().any(|kind| kind == Kind::Upgrade)
     }
 
@@ -366,7 +366,7 @@ impl Plan {
     }
 
     /// Returns whether no monotonic clock drifts or jumps. Wall clocks may still be wrong.
-    pub(crate) fn has_steady_clocks(&self) -> bool {
+    pub fn has_steady_clocks(&self) -> bool {
         let clock_faults = [Kind::ClockRate, Kind::ClockJump, Kind::Skew];
         !self.kinds().any(|kind| clock_faults.contains(&kind))
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::Plan;
 
 /// Returns the smallest plan found for which `fails` holds, after at most `tries` candidates.
-pub(crate) fn shrink(plan: &Plan, tries: u32, fails: impl Fn(&Plan) -> bool) -> Plan {
+pub fn shrink(plan: &Plan, tries: u32, fails: impl Fn(&Plan) -> bool) -> Plan {
     let mut shrinker = Shrinker { best: plan.clone(), tries_left: tries, fails };
     loop {
         let before = shrinker.best.clone();

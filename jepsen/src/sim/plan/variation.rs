@@ -30,7 +30,7 @@ fn is_variation(seed: u64) -> bool {
 }
 
 /// Returns the root seed of a variation. Any other seed is its own root.
-pub(crate) fn root(seed: u64) -> u64 {
+pub fn root(seed: u64) -> u64 {
     if is_variation(seed) { (seed - VARIATION_BASE) / MUTATION_SPACE } else { seed }
 }
 
@@ -41,7 +41,7 @@ fn mutation_slots() -> impl Iterator<Item = u64> {
 
 /// Appends mutation number `mutation` (1 to 99) to `seed`. Returns `None` if the result cannot be
 /// encoded.
-pub(crate) fn of(seed: u64, mutation: u64) -> Option<u64> {
+pub fn of(seed: u64, mutation: u64) -> Option<u64> {
     let seed = match is_variation(seed) {
         true => seed,
         false => (seed < ROOT_SEED_LIMIT).then(|| VARIATION_BASE + seed * MUTATION_SPACE)?,
@@ -51,7 +51,7 @@ pub(crate) fn of(seed: u64, mutation: u64) -> Option<u64> {
 }
 
 /// Returns a random number generator for each mutation that `seed` encodes.
-pub(crate) fn mutations(seed: u64) -> impl Iterator<Item = SmallRng> {
+pub fn mutations(seed: u64) -> impl Iterator<Item = SmallRng> {
     mutation_slots()
         .filter(move |slot| is_variation(seed) && !(seed / slot).is_multiple_of(100))
         .map(move |slot| SmallRng::seed_from_u64(seed - seed % slot))

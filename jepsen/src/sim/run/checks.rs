@@ -121,7 +121,7 @@ fn check_restored_state<S: StateMachine>(
 }
 
 /// The name of the check that commands declared to commute really do.
-pub(crate) const COMMUTING: &str = "commuting";
+pub const COMMUTING: &str = "commuting";
 
 fn format_explanation(explanation: &Explanation) -> String {
     let mut text = explanation.to_string();
@@ -177,7 +177,7 @@ fn with_earlier_commands<S: StateMachine>(
 
 /// Replays all commands, checks the invariants after each step, and compares the resulting state
 /// with every replica.
-pub(crate) fn check_replay<S: StateMachine>(
+pub fn check_replay<S: StateMachine>(
     suite: &Suite<S>,
     history: &[Entry<S>],
     order: &[u64],

@@ -19,7 +19,7 @@
 //! - The first violation ends the run, because later ones may just be its consequences.
 //! - Every wait in the liveness phase is bounded in simulated time.
 
-pub(crate) mod checks;
+pub mod checks;
 mod observer;
 mod phases;
 mod state_type;
@@ -54,14 +54,14 @@ use super::{
 use crate::{checker::replay::ApplyTimeline, generator::Suite, history::Event};
 
 /// Receives the lines of a run's event trace.
-pub(crate) type TraceLog = Box<dyn FnMut(String)>;
+pub type TraceLog = Box<dyn FnMut(String)>;
 
 /// What a run has besides its plan and its suite.
-pub(crate) struct RunOptions<'a, S: StateMachine> {
-    pub(crate) bootstrap: BootstrapOptions<S>,
-    pub(crate) scenarios: &'a [&'a dyn Scenario<S>],
-    pub(crate) bug: Option<Bug>,
-    pub(crate) log: Option<TraceLog>,
+pub struct RunOptions<'a, S: StateMachine> {
+    pub bootstrap: BootstrapOptions<S>,
+    pub scenarios: &'a [&'a dyn Scenario<S>],
+    pub bug: Option<Bug>,
+    pub log: Option<TraceLog>,
 }
 
 /// The verdict of a run.
@@ -78,7 +78,6 @@ pub struct RunResult {
 }
 
 /// The full record of a run, before its history is checked.
-#[expect(missing_debug_implementations, reason = "too large to print")]
 pub struct RunRecord<S: StateMachine> {
     /// The trace hash, statistics and coverage.
     pub stats: RunStats,
@@ -100,7 +99,7 @@ pub struct RunRecord<S: StateMachine> {
 }
 
 /// Executes a plan and checks the result. Calls `inspect` on a run that has passed all checks.
-pub(crate) fn run_and_check<S: StateMachine>(
+pub fn run_and_check<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     options: RunOptions<'_, S>,
@@ -149,7 +148,7 @@ fn check_state_type<S: StateMachine>(
 }
 
 /// Executes a plan and returns its full record, without checking the history.
-pub(crate) fn simulate<S: StateMachine>(
+pub fn simulate<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     options: RunOptions<'_, S>,

@@ -16,13 +16,13 @@ use std::{sync::Arc, time::Duration};
 use sixbells::{Mode, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
-    client::watcher::Mirror,
     generator::{Op, Suite},
     sim::{
         Host, OpOutcome, SimRuntime,
         client::{
             Clients, SimClient,
             history::{CLIENT_ID_BASE, Record},
+            watcher::Mirror,
         },
         cluster::{
             AcknowledgedKey, BootstrapOptions, Cluster, admin::UpgradeStep, backups::BackupFile,
@@ -31,14 +31,16 @@ use crate::{
             liveness::{eventually, poll_until, wait_for_write},
             membership,
         },
-        nemesis::{self, Attempt},
+        nemesis,
+        nemesis::Attempt,
         plan::{Fault, Plan, RoutingPolicy},
         scenarios::{FinalState, Run, Scenario},
         workload::{
             change_feed, embedded_reads::EmbeddedReads, leader_tasks::LeaderTaskWorkload,
             stale_reads,
         },
-        world::{self, bug_kind::Bug},
+        world,
+        world::bug_kind::Bug,
     },
 };
 
@@ -49,14 +51,14 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(6);
 #[derive(Default)]
 pub(crate) struct RunArtifacts {
     /// The backups taken during the run.
-    pub(crate) backups: Vec<BackupFile>,
+    pub backups: Vec<BackupFile>,
     /// The idempotency keys to retry after a restore.
-    pub(crate) keys: Vec<AcknowledgedKey>,
+    pub keys: Vec<AcknowledgedKey>,
     /// The states and changes that a remote client received.
     pub(crate) client_mirror: Mirror,
     /// The changes that the consumers on the nodes received.
     pub(crate) node_mirror: Mirror,
-    pub(crate) leader_tasks: LeaderTaskWorkload,
+    pub leader_tasks: LeaderTaskWorkload,
     pub(crate) embedded_reads: EmbeddedReads,
 }
 

@@ -24,7 +24,7 @@ const MOVE_DOWNTIME: Duration = Duration::from_secs(1);
 
 impl<S: StateMachine> Cluster<S> {
     /// Returns a node's current listen address.
-    pub(crate) fn address_of(&self, node: Host) -> String {
+    pub fn address_of(&self, node: Host) -> String {
         match self.address_changes().get(&node) {
             Some(times) => format!("moved-{node}:{times}"),
             None if self.has_replicas() => address(position_of(node)),
@@ -65,7 +65,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Powers a node off and gives its host a new address. The node restarts after `restart_at`.
-    pub(crate) fn change_address(&self, node: Host, restart_at: Duration) {
+    pub fn change_address(&self, node: Host, restart_at: Duration) {
         *self.address_changes().entry(node).or_default() += 1;
         self.power_off(node, restart_at);
     }

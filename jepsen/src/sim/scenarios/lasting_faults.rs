@@ -13,13 +13,11 @@ use sixbells::{ErrorCode, Mode, StateMachine, runtime::AsyncRuntime};
 
 use super::{Run, Scenario, Steps};
 use crate::{
-    client::watcher::Mirror,
     generator::{Op, OpResult, Suite},
     machine::instrumented::{Numbered, Question},
-    nemesis::Link,
     sim::{
-        Host, OpOutcome, SimNetwork, SimRuntime,
-        client::{Clients, history::Record},
+        Host, Link, OpOutcome, SimNetwork, SimRuntime,
+        client::{Clients, history::Record, watcher::Mirror},
         cluster::Cluster,
         invariants::liveness::{eventually, next_command, wait_for_write},
         plan::{Kind, RoutingPolicy},

@@ -28,10 +28,10 @@ use crate::{
 /// The state of a cluster that was restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RestoredState {
-    pub(crate) applied_commands: u64,
-    pub(crate) digest: u64,
+    pub applied_commands: u64,
+    pub digest: u64,
     /// The timer ticks that the new cluster had applied by then.
-    pub(crate) ticks: Vec<At>,
+    pub ticks: Vec<At>,
 }
 
 /// The timer ticks of the new cluster, by log index.
@@ -137,13 +137,13 @@ const KEYS_MAX: u64 = 2;
 const KEYS_TIME: Duration = Duration::from_hours(168);
 
 /// Makes the nodes keep few keys by count, so that only `Config::keys_time` protects a retry.
-pub(crate) fn keep_keys_by_time(config: &mut Config) {
+pub fn keep_keys_by_time(config: &mut Config) {
     config.keys_max = KEYS_MAX;
     config.keys_time = KEYS_TIME;
 }
 
 /// Returns the idempotency key of an operation that is retried later.
-pub(crate) fn key_of(number: u64) -> String {
+pub fn key_of(number: u64) -> String {
     format!("operation {number}")
 }
 

@@ -11,11 +11,10 @@ use rand::rngs::SmallRng;
 use sixbells::StateMachine;
 
 use crate::{
-    client::watcher::Mirror,
     generator::Suite,
     sim::{
         Host, Replica,
-        client::{Clients, history::Entry},
+        client::{Clients, history::Entry, watcher::Mirror},
         cluster::Cluster,
         invariants::{convergence::strong_members, liveness::eventually},
         nemesis::FiredFault,
@@ -24,19 +23,19 @@ use crate::{
 };
 
 /// The steps of a scenario in one phase of a run. An error describes the check that failed.
-pub(crate) type Steps<'a> = LocalBoxFuture<'a, Result<(), String>>;
+pub type Steps<'a> = LocalBoxFuture<'a, Result<(), String>>;
 
 /// The name of a check that failed, and a description of the violation.
-pub(crate) type Failure = (&'static str, String);
+pub type Failure = (&'static str, String);
 
 /// How many items each check has examined, by name.
-pub(crate) type CheckCounts = Vec<(&'static str, u64)>;
+pub type CheckCounts = Vec<(&'static str, u64)>;
 
 /// A procedure, workload or check that a run performs in addition to its [`Plan`].
 ///
 /// The methods from [`configure`](Self::configure) on are in the order in which a run calls them.
 /// It calls each on all of its scenarios before it goes on to the next.
-pub(crate) trait Scenario<S: StateMachine> {
+pub trait Scenario<S: StateMachine> {
     /// Generates the scenario with random parameters, and adjusts `plan` to it. Returns `None` if
     /// it does not suit the plan, or is never drawn at random.
     fn draw(_plan: &mut Plan, _rng: &mut SmallRng) -> Option<Self>
@@ -88,37 +87,37 @@ pub(crate) trait Scenario<S: StateMachine> {
 }
 
 /// A run in progress.
-pub(crate) struct Run<S: StateMachine> {
-    pub(crate) plan: Plan,
-    pub(crate) suite: Suite<S>,
-    pub(crate) cluster: Arc<Cluster<S>>,
-    pub(crate) clients: Clients<S>,
+pub struct Run<S: StateMachine> {
+    pub plan: Plan,
+    pub suite: Suite<S>,
+    pub cluster: Arc<Cluster<S>>,
+    pub clients: Clients<S>,
     /// What the watching client has received, if the plan has one.
-    pub(crate) watch: Option<Mirror>,
-    pub(crate) final_state: FinalState,
+    pub watch: Option<Mirror>,
+    pub final_state: FinalState,
 }
 
 impl<S: StateMachine> Run<S> {
     /// Waits until the members of a strong-mode cluster have converged, and records their states.
-    pub(crate) async fn wait_for_replicas(&mut self) -> Result<(), String> {
+    pub async fn wait_for_replicas(&mut self) -> Result<(), String> {
         let members = async || strong_members(&self.cluster).await;
         self.final_state.replicas = eventually("the replicas have not converged", members).await?;
         Ok(())
     }
 
     /// Waits until no client operation is in flight.
-    pub(crate) async fn wait_for_idle_clients(&self) -> Result<(), String> {
+    pub async fn wait_for_idle_clients(&self) -> Result<(), String> {
         let is_idle = async || self.clients.is_idle().then_some(());
         eventually("a client is still waiting for a response", is_idle).await
     }
 }
 
 /// A run that has ended without a violation.
-pub(crate) struct FinishedRun<'a, S: StateMachine> {
-    pub(crate) plan: &'a Plan,
-    pub(crate) suite: &'a Suite<S>,
-    pub(crate) entries: &'a [Entry<S>],
-    pub(crate) final_state: &'a FinalState,
+pub struct FinishedRun<'a, S: StateMachine> {
+    pub plan: &'a Plan,
+    pub suite: &'a Suite<S>,
+    pub entries: &'a [Entry<S>],
+    pub final_state: &'a FinalState,
 }
 
 /// The state of the cluster at the end of a run.

@@ -10,7 +10,7 @@
 //! - When the operator stops one side, the other becomes available.
 //!
 //! Raft's invariants do not hold across two clusters, so these scenarios disable the oracles and
-//! must come last in a run. [`forced_recovery`](super::forced_recovery) covers the real loss of a
+//! must come last in a run. `forced_recovery` covers the real loss of a
 //! majority.
 
 use std::{sync::Arc, time::Duration};
@@ -152,7 +152,7 @@ async fn check_recovery_rejected<S: StateMachine>(
 }
 
 /// Partitions `node` from `others` and forces a recovery on it.
-pub(crate) async fn isolate_and_recover<S: StateMachine>(
+pub async fn isolate_and_recover<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     node: Host,
     others: &[Host],
@@ -165,7 +165,7 @@ pub(crate) async fn isolate_and_recover<S: StateMachine>(
 }
 
 /// Adds a new voter to the recovered `node`. The new voter is also partitioned from `others`.
-pub(crate) async fn grow_recovered_side<S: StateMachine>(
+pub async fn grow_recovered_side<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     node: Host,
     others: &[Host],
@@ -202,7 +202,7 @@ async fn wait_for_voters<S: StateMachine>(
 }
 
 /// Restarts a node with an empty disk and itself as its only peer.
-pub(crate) async fn wipe_and_bootstrap<S: StateMachine>(cluster: &Arc<Cluster<S>>, node: Host) {
+pub async fn wipe_and_bootstrap<S: StateMachine>(cluster: &Arc<Cluster<S>>, node: Host) {
     cluster.kill(node, Duration::ZERO);
     cluster.swap_disk(node, cluster.new_disk(node));
     cluster.set_peers(node, Some(vec![node]));
@@ -210,10 +210,7 @@ pub(crate) async fn wipe_and_bootstrap<S: StateMachine>(cluster: &Arc<Cluster<S>
 }
 
 /// Retires `node` and replaces it with a new one.
-pub(crate) async fn replace<S: StateMachine>(
-    cluster: &Arc<Cluster<S>>,
-    node: Host,
-) -> Result<(), String> {
+pub async fn replace<S: StateMachine>(cluster: &Arc<Cluster<S>>, node: Host) -> Result<(), String> {
     cluster.retire(node);
     cluster.lose(node);
     let replaced = async || cluster.replace().await.then_some(());

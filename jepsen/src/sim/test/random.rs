@@ -5,10 +5,11 @@ use std::{fs, path::Path, process, sync::Arc, time::Duration};
 use rand::rngs::SmallRng;
 use sixbells::StateMachine;
 
-use super::{Test, announce, artifact_path, create_artifact, env_u64, test_name, test_selector};
+use super::{
+    Test, announce, artifact_path, create_artifact, env_u64, set_variable, test_name, test_selector,
+};
 use crate::{
     generator::Op,
-    platform::set_variable,
     sim::{
         random::{Options, Random, quick::QuickRun, rules},
         summary::Summary,

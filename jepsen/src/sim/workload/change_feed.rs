@@ -9,9 +9,8 @@ use std::{sync::Arc, time::Duration};
 use sixbells::{Refusal, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
-    client::watcher::Mirror,
     machine::instrumented::{Answer, Question},
-    sim::{Host, SimRuntime, cluster::Cluster, world},
+    sim::{Host, SimRuntime, client::watcher::Mirror, cluster::Cluster, world},
 };
 
 /// The retry delay after an error, or while the node is down.

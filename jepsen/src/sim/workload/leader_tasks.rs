@@ -1,7 +1,7 @@
 //! A workload of leader tasks that checks their fencing tokens.
 //!
 //! During the safety phase, each node runs a task under `while_leading` that writes periodically.
-//! [`LeaderTaskWorkload`] records the fencing token of every task and write, and checks three
+//! `LeaderTaskWorkload` records the fencing token of every task and write, and checks three
 //! properties:
 //!
 //! - `Lead::check` never succeeds on two nodes at once, unless a clock drifts or jumps. This holds
@@ -205,6 +205,14 @@ impl LeaderTaskWorkload {
     }
 }
 
+/// How long all callers use the same trace.
+const TRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// Returns the trace that calls share at the current time.
+pub fn shared_trace() -> String {
+    format!("{:032x}", 1 + world::now().as_millis() / TRACE_PERIOD.as_millis())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -229,12 +237,4 @@ mod tests {
         assert!(check(&[(1, 5), (2, 5)]).is_err());
         assert!(check(&[(1, 5), (1, 4)]).is_err());
     }
-}
-
-/// How long all callers use the same trace.
-const TRACE_PERIOD: Duration = Duration::from_secs(2);
-
-/// Returns the trace that calls share at the current time.
-pub(crate) fn shared_trace() -> String {
-    format!("{:032x}", 1 + world::now().as_millis() / TRACE_PERIOD.as_millis())
 }

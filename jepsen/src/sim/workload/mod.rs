@@ -4,5 +4,5 @@
 
 pub(crate) mod change_feed;
 pub(crate) mod embedded_reads;
-pub(crate) mod leader_tasks;
-pub(crate) mod stale_reads;
+pub mod leader_tasks;
+pub mod stale_reads;

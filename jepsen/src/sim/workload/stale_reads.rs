@@ -33,7 +33,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(300);
 const PROCESS_ID_BASE: u64 = 1 << 41;
 
 /// Spawns one task per initial node, which reads from it until the deadline.
-pub(crate) fn spawn<S: StateMachine>(
+pub fn spawn<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     record: &Record<S>,
     generator: &MakeGenerator<S>,

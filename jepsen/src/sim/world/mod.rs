@@ -16,16 +16,16 @@
 //!   random choices.
 //! - Killing a host removes all its tasks and timer callbacks in one step.
 
-pub(crate) mod bug_kind;
-pub(crate) mod clock;
+pub mod bug_kind;
+pub mod clock;
 pub mod disk;
 mod executor;
 pub mod log;
-pub(crate) mod network;
-pub(crate) mod observation;
-pub(crate) mod pair_coverage;
-pub(crate) mod panics;
-pub(crate) mod runtime;
+pub mod network;
+pub mod observation;
+pub mod pair_coverage;
+pub mod panics;
+pub mod runtime;
 mod settings;
 
 use std::{
@@ -445,7 +445,7 @@ pub fn wall_clock_skew(host: Host) -> Duration {
 }
 
 /// Sets how far a host's wall clock is behind. It has an effect only in eventual mode.
-pub(crate) fn set_wall_clock_behind(host: Host, behind: Duration) {
+pub fn set_wall_clock_behind(host: Host, behind: Duration) {
     with_world(|world| world.wall_clock_behind.insert(host, behind));
 }
 
@@ -453,7 +453,7 @@ pub(crate) fn set_wall_clock_behind(host: Host, behind: Duration) {
 ///
 /// Eventual-mode runs are set 56 years after the Unix epoch, because nodes in that mode treat a
 /// date in 1970 as wrong.
-pub(crate) fn wall_clock_offset(host: Host) -> Duration {
+pub fn wall_clock_offset(host: Host) -> Duration {
     const EVENTUAL_EPOCH_OFFSET: Duration = Duration::from_hours(490560);
     let epoch_offset = with_world(|world| match world.settings.mode {
         Mode::Strong => Duration::ZERO,
@@ -469,7 +469,7 @@ pub(crate) fn record_applied_time(time: Duration) {
 }
 
 /// Returns the timestamp of the last command that `host` applied.
-pub(crate) fn last_applied_time(host: Host) -> Duration {
+pub fn last_applied_time(host: Host) -> Duration {
     with_world(|world| world.last_applied_times.get(&host).copied()).flatten().unwrap_or_default()
 }
 
@@ -488,7 +488,7 @@ pub fn stall_disk(host: Host, duration: Duration) {
 
 /// Makes each `apply` call on `host` take `cost` until the given time. This has an effect only in
 /// strong mode, and with the `plant` feature.
-pub(crate) fn set_apply_cost(host: Host, cost: Duration, until: Duration) {
+pub fn set_apply_cost(host: Host, cost: Duration, until: Duration) {
     with_world(|world| world.apply_costs.insert(host, (cost, until)));
     #[cfg(feature = "plant")]
     sixbells::plant::set_apply_cost_hook(Some(|host| {
@@ -556,7 +556,7 @@ pub fn injected_bug() -> Option<Bug> {
 }
 
 /// Sets or clears the bug injected into the simulator's own components.
-pub(crate) fn inject_bug(bug: Option<Bug>) {
+pub fn inject_bug(bug: Option<Bug>) {
     with_world(|world| world.settings.planted = bug);
 }
 
@@ -572,12 +572,12 @@ pub fn is_mixed() -> bool {
 }
 
 /// Removes the observer, which disables the oracles.
-pub(crate) fn disable_observer() {
+pub fn disable_observer() {
     drop(with_world(|world| world.settings.observer.take()));
 }
 
 /// Replaces the observer.
-pub(crate) fn set_observer(observer: Observer) {
+pub fn set_observer(observer: Observer) {
     drop(with_world(|world| world.settings.observer.replace(observer)));
 }
 
@@ -600,13 +600,13 @@ pub fn reach(point: &'static str) {
 }
 
 /// The coverage point of a won election.
-pub(crate) const LEADER_ELECTED: &str = "a leader was elected";
+pub const LEADER_ELECTED: &str = "a leader was elected";
 
 /// The coverage point of a log truncation.
-pub(crate) const LOG_TRUNCATED: &str = "a log was truncated";
+pub const LOG_TRUNCATED: &str = "a log was truncated";
 
 /// Returns how often this run has [reached](reach) a coverage point.
-pub(crate) fn times_reached(point: &str) -> u64 {
+pub fn times_reached(point: &str) -> u64 {
     with_world(|world| world.coverage.get(point).copied()).flatten().unwrap_or(0)
 }
 

@@ -14,7 +14,7 @@ use std::{
 use crate::sim::world;
 
 /// Two coverage points, of which the second was hit during the first or within a second of its end.
-pub(crate) type Pair = (&'static str, &'static str);
+pub type Pair = (&'static str, &'static str);
 
 const PAIR_WINDOW: Duration = Duration::from_secs(1);
 
@@ -30,14 +30,14 @@ thread_local! {
 }
 
 /// Calls `run`, and returns its result with the pairs that it covered on this thread.
-pub(crate) fn collect<T>(run: impl FnOnce() -> T) -> (T, BTreeSet<Pair>) {
+pub fn collect<T>(run: impl FnOnce() -> T) -> (T, BTreeSet<Pair>) {
     RECORDER.set(Some(PairRecorder::default()));
     let result = run();
     (result, RECORDER.take().unwrap_or_default().pairs)
 }
 
 /// Records an event that starts now and has the given duration.
-pub(crate) fn record(event: &'static str, duration: Duration) {
+pub fn record(event: &'static str, duration: Duration) {
     RECORDER.with_borrow_mut(|recorder| {
         if let Some(recorder) = recorder {
             recorder.record(event, world::now(), duration);

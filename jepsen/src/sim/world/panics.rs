@@ -18,7 +18,7 @@ use super::{Host, current_host, now, reach, with_world};
 use crate::machine::digest::digest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PanicPlan {
+pub struct PanicPlan {
     /// The commands whose numbers are multiples of this panic.
     every: u64,
     /// Host `n` has the buggy build if bit `n % 8` is set.
@@ -49,7 +49,7 @@ enum Failure {
 
 impl PanicPlan {
     /// Gives half of the seeds a plan in which the nodes catch panics, but no command panics.
-    pub(crate) fn harmless_for_seed(seed: u64) -> Option<Self> {
+    pub fn harmless_for_seed(seed: u64) -> Option<Self> {
         // Unlike the lowest bit, the parity is independent of the workload, which rotates by seed.
         (seed.count_ones() % 2 == 1).then_some(Self::new(1, 0))
     }
@@ -58,7 +58,7 @@ impl PanicPlan {
         Self { every, buggy_hosts, endless_command_at: None, timer_fault: None, one_state_in: None }
     }
 
-    pub(crate) fn for_seed(seed: u64) -> Self {
+    pub fn for_seed(seed: u64) -> Self {
         let buggy_hosts = match seed % 5 {
             0 => 0b0010_0010,
             1 => 0b1100_1100,
@@ -68,7 +68,7 @@ impl PanicPlan {
     }
 
     /// Adds a `tick` that fails for a while, and in some seeds an endless command.
-    pub(crate) fn with_endless_calls_and_failing_timers(self, seed: u64) -> Self {
+    pub fn with_endless_calls_and_failing_timers(self, seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let from = rng.random_range(0..60);
         let until = rng.random_range(from + 10..=100);
@@ -78,7 +78,7 @@ impl PanicPlan {
     }
 
     /// Adds panics that depend on the state, in two of three seeds.
-    pub(crate) fn with_state_dependent_panics(self, seed: u64) -> Self {
+    pub fn with_state_dependent_panics(self, seed: u64) -> Self {
         Self { one_state_in: (!seed.is_multiple_of(3)).then_some(4 + seed % 7), ..self }
     }
 }
@@ -139,7 +139,7 @@ impl Panics {
 }
 
 /// Lets the nodes that start from now on catch panics.
-pub(crate) fn enable(plan: PanicPlan) {
+pub fn enable(plan: PanicPlan) {
     let panics = Panics {
         plan,
         last_safe_number: 0,
@@ -156,7 +156,7 @@ pub(crate) fn are_enabled() -> bool {
     with_panics(|_| ()).is_some()
 }
 
-pub(crate) fn inject_for(duration: Duration) {
+pub fn inject_for(duration: Duration) {
     let phase = now()..now() + duration;
     with_panics(|panics| panics.safety_phase = Some(phase));
 }

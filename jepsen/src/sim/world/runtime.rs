@@ -1,4 +1,4 @@
-//! Implements the library's runtime traits on top of the simulated [`world`].
+//! Implements the library's runtime traits on top of the simulated `world`.
 //!
 //! With [`SimRuntime`], a task belongs to the host that spawned it, time comes from that host's
 //! clock, and randomness comes from the seed. It uses no tokio scheduler, thread or real clock, as
@@ -38,10 +38,10 @@ pub struct SimRuntime;
 pub struct SimInstant(Duration);
 
 /// The initial clock reading. It is nonzero so that code can subtract durations from it.
-pub(crate) const EPOCH: Duration = Duration::from_secs(1_000);
+pub const EPOCH: Duration = Duration::from_secs(1_000);
 
 /// Returns the time according to a clock without drift or skew.
-pub(crate) fn reference_time() -> Time {
+pub fn reference_time() -> Time {
     Time::from_millis(0) + EPOCH + world::now()
 }
 /// The maximum delay of blocking work, in addition to the disk's own latency.

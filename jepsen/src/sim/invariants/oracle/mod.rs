@@ -1,17 +1,17 @@
 //! Oracles that continuously check the safety invariants of a Raft cluster.
 //!
-//! Each [`Oracle`] checks one property, using the [`Observation`]s made during a run and the final
+//! Each `Oracle` checks one property, using the `Observation`s made during a run and the final
 //! [`Replica`]s. Where possible, names and definitions follow figure 3 of the Raft paper (Ongaro
 //! and Ousterhout, "In Search of an Understandable Consensus Algorithm").
 //!
-//! [`OracleSet`] runs all oracles and keeps the first [`Violation`]. They share a [`ClusterModel`],
+//! `OracleSet` runs all oracles and keeps the first `Violation`. They share a `ClusterModel`,
 //! which models every node's log.
 //!
 //! # Rules for oracles
 //!
 //! - Check observed events, not the status that a node reports about itself.
 //! - Check each observation against the model's state just before that observation.
-//! - Count the checks in [`Oracle::check_counts`]. A run says nothing about a property that was never
+//! - Count the checks in `Oracle::check_counts`. A run says nothing about a property that was never
 //!   checked.
 //! - Take logarithmic time per entry, because oracles run throughout every simulation. Node starts,
 //!   elections and disk wipes may take time linear in the log length.
@@ -34,8 +34,10 @@ use std::{fmt, time::Duration};
 
 use sixbells::storage::Vote;
 
-pub(crate) use self::cluster_model::{ClusterModel, CommittedEntry, NodeModel};
-pub(crate) use self::state_machine_safety::NOT_DETERMINISTIC;
+pub(crate) use self::{
+    cluster_model::{ClusterModel, CommittedEntry, NodeModel},
+    state_machine_safety::NOT_DETERMINISTIC,
+};
 use self::{
     commit_safety::CommitSafety, durability::Durability, election_safety::ElectionSafety,
     exactly_once::ExactlyOnce, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
@@ -70,7 +72,7 @@ pub(crate) trait Oracle: fmt::Debug {
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the oracle that detected it. [`LEDGER`] means that the observations contradict
+    /// The name of the oracle that detected it. `LEDGER` means that the observations contradict
     /// each other, because of a simulator bug or because the log persisted writes out of order.
     pub oracle: &'static str,
     /// The simulated time since the start of the run.

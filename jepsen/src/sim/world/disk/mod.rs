@@ -175,7 +175,7 @@ impl SimDisk {
     }
 
     /// Returns an independent copy of the disk's current contents.
-    pub(crate) fn copy(&self) -> Self {
+    pub fn copy(&self) -> Self {
         let state = DiskState::new(self.lock().fs.clone());
         Self { state: Arc::new(Mutex::new(state)), ..self.clone() }
     }
@@ -186,7 +186,7 @@ impl SimDisk {
     }
 
     /// Returns the size of the snapshots.
-    pub(crate) fn snapshot_bytes(&self) -> u64 {
+    pub fn snapshot_bytes(&self) -> u64 {
         self.lock().fs.bytes_under("snapshot-")
     }
 
@@ -216,17 +216,17 @@ impl SimDisk {
     }
 
     /// Like [`crash_after`](Self::crash_after), but only kills the process.
-    pub(crate) fn kill_after(&self, operations: u32) {
+    pub fn kill_after(&self, operations: u32) {
         self.lock().interruption = Some((Interruption::Kill, operations));
     }
 
     /// Makes the read after the next `reads` fail.
-    pub(crate) fn fail_read_after(&self, reads: u32) {
+    pub fn fail_read_after(&self, reads: u32) {
         self.lock().read_fails_after = Some(reads);
     }
 
     /// Makes every read of the newest snapshot fail, if there is one.
-    pub(crate) fn make_snapshot_unreadable(&self) {
+    pub fn make_snapshot_unreadable(&self) {
         let mut state = self.lock();
         let newest =
             state.fs.names().filter(|name| parse_snapshot_name(name).is_some()).max().cloned();
@@ -254,7 +254,7 @@ impl SimDisk {
     }
 
     /// Returns the space that the table file takes, if there is one.
-    pub(crate) fn tables_bytes(&self) -> Option<u64> {
+    pub fn tables_bytes(&self) -> Option<u64> {
         Some(self.lock().fs.file(TABLES_FILE).ok()?.1.allocated.total_bytes())
     }
 
@@ -296,7 +296,7 @@ impl SimDisk {
 
     /// Calls `callback` after every rename in the root directory, which is how a node replaces its
     /// metadata.
-    pub(crate) fn on_rename(&self, callback: impl Fn(&Self) + Send + Sync + 'static) {
+    pub fn on_rename(&self, callback: impl Fn(&Self) + Send + Sync + 'static) {
         self.lock().on_rename = Some(Arc::new(callback));
     }
 
@@ -344,7 +344,7 @@ impl SimDisk {
     }
 
     /// Flips one bit in the newest snapshot. Returns `None` if there is no snapshot.
-    pub(crate) fn corrupt_snapshot(&self) -> Option<()> {
+    pub fn corrupt_snapshot(&self) -> Option<()> {
         let mut state = self.lock();
         let newest =
             state.fs.names().filter(|name| parse_snapshot_name(name).is_some()).max().cloned()?;
@@ -353,7 +353,7 @@ impl SimDisk {
 
     /// Applies `change` to the contents of the tables file. Returns `None` if there is no such
     /// file.
-    pub(crate) fn corrupt_tables<T>(&self, change: impl FnOnce(&mut [u8]) -> T) -> Option<T> {
+    pub fn corrupt_tables<T>(&self, change: impl FnOnce(&mut [u8]) -> T) -> Option<T> {
         Some(change(&mut self.lock().fs.file(TABLES_FILE).ok()?.1.bytes))
     }
 

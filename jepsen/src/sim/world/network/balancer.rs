@@ -20,7 +20,7 @@ use crate::sim::{Host, SimRuntime};
 
 /// The [`Transport`] of one client behind a load balancer.
 #[derive(Debug)]
-pub(crate) struct LoadBalancer {
+pub struct LoadBalancer {
     network: SimNetwork,
     inner: Arc<dyn Transport>,
     /// The address of the current backend node.
@@ -30,16 +30,16 @@ pub(crate) struct LoadBalancer {
 }
 
 impl LoadBalancer {
-    pub(crate) const ADDRESS: &str = "balancer:1";
+    pub const ADDRESS: &str = "balancer:1";
 
     /// Creates the transport for a client on `host`, without a backend.
-    pub(crate) fn new(network: &SimNetwork, host: Host, cluster: &str) -> Arc<Self> {
+    pub fn new(network: &SimNetwork, host: Host, cluster: &str) -> Arc<Self> {
         let inner = network.client(host, format!("client-{host}:1"), cluster);
         let firewalled = super::chance(0.5);
         Arc::new(Self { network: network.clone(), inner, backend: Mutex::default(), firewalled })
     }
 
-    pub(crate) fn set_backend(&self, node: String) {
+    pub fn set_backend(&self, node: String) {
         *self.backend.lock().unwrap_or_else(PoisonError::into_inner) = node;
     }
 

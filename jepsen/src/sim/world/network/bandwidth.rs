@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 
 use sixbells::transport::Lane;
 
-use crate::nemesis::Link;
+use crate::sim::Link;
 
 /// The links whose bandwidth is limited.
 #[derive(Default)]

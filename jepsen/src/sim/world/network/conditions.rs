@@ -18,13 +18,14 @@ use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use sixbells::ErrorCode;
 
-use crate::{
-    nemesis::Link,
-    sim::{
-        Host,
-        world::{self, Stream},
-    },
-};
+use crate::sim::{Host, world, world::Stream};
+
+/// A directed link: the traffic that one host initiates towards another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub from: Host,
+    pub to: Host,
+}
 
 /// The delay of a late duplicate. It can span several elections.
 const LATE_DUPLICATE_DELAY: Range<Duration> = Duration::from_millis(10)..Duration::from_secs(10);

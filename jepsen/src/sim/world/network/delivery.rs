@@ -38,10 +38,9 @@ use super::{
 };
 use crate::{
     machine::digest::digest,
-    nemesis::Link,
     sim::{
-        Host, Observation, SimRuntime,
-        world::{self, HARNESS, Stream},
+        Host, Link, Observation, SimRuntime, world,
+        world::{HARNESS, Stream},
     },
 };
 

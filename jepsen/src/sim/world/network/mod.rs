@@ -39,18 +39,17 @@ use sixbells::{
 };
 use tokio::sync::{Semaphore, oneshot};
 
-pub(crate) use self::balancer::LoadBalancer;
-pub use self::conditions::{Links, MessageFault};
+pub use self::{
+    balancer::LoadBalancer,
+    conditions::{Link, Links, MessageFault},
+};
 use self::{
     bandwidth::BandwidthLimits,
     conditions::{LinkConditions, chance, reverse},
     delivery::{CallOutcome, Connection, Envelope},
     transport::SimTransport,
 };
-use crate::{
-    nemesis::Link,
-    sim::{Host, world},
-};
+use crate::sim::{Host, world};
 
 /// The network between the hosts of a simulation. Clones refer to the same network.
 #[derive(Clone, Default)]
@@ -259,7 +258,7 @@ impl SimNetwork {
     }
 
     /// Adds `latency` to every message from or to `host`, for the rest of the run.
-    pub(crate) fn set_distance(&self, host: Host, latency: Duration) {
+    pub fn set_distance(&self, host: Host, latency: Duration) {
         self.lock().conditions.distances.insert(host, latency);
     }
 
@@ -310,23 +309,23 @@ impl SimNetwork {
     }
 
     /// Whether a node listens at `addr`.
-    pub(crate) fn is_listening(&self, addr: &str) -> bool {
+    pub fn is_listening(&self, addr: &str) -> bool {
         self.lock().listeners.contains_key(addr)
     }
 
     /// Returns the cluster ID of the node listening at `addr`, which is 0 until the node has one.
-    pub(crate) fn cluster_at(&self, addr: &str) -> Option<u64> {
+    pub fn cluster_at(&self, addr: &str) -> Option<u64> {
         let service = self.lock().listeners.get(addr).map(|listener| listener.service.clone());
         service.map(|service| service.handshake_info().cluster)
     }
 
     /// Returns when a call from host `from` last reached its intended node on host `to`.
-    pub(crate) fn last_call(&self, from: Host, to: Host) -> Option<Duration> {
+    pub fn last_call(&self, from: Host, to: Host) -> Option<Duration> {
         self.lock().last_contact.get(&Link { from, to }).copied()
     }
 
     /// Returns when `host` last received a call that expected a different disk ID.
-    pub(crate) fn last_disk_mismatch(&self, host: Host) -> Option<Duration> {
+    pub fn last_disk_mismatch(&self, host: Host) -> Option<Duration> {
         self.lock().last_disk_mismatch.get(&host).copied()
     }
 

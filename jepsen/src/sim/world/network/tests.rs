@@ -16,12 +16,9 @@ use sixbells::{
 };
 
 use super::*;
-use crate::{
-    nemesis::Shape,
-    sim::{
-        SimRuntime,
-        world::{RunStats, Settings, Stream, World},
-    },
+use crate::sim::{
+    SimRuntime,
+    world::{RunStats, Settings, Stream, World},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -160,11 +157,10 @@ fn one_way_cut_drops_and_counts_requests_or_replies() {
 }
 
 #[test]
-fn a_partition_cuts_the_links_of_its_shape() {
+fn a_partition_cuts_its_links() {
     let (_, stats) = run(1, async {
         let fixture = NetworkFixture::new(Links::default()).await;
-        let shape = world::draw(Stream::Nemesis, |rng| Shape::One.links(&[1, 2], rng, None));
-        fixture.network.partition(shape.unwrap());
+        fixture.network.partition([Link { from: 1, to: 2 }, Link { from: 2, to: 1 }]);
         assert_eq!(reason(fixture.call(Lane::Log, "a").await), "lost: timed out");
     });
     assert_eq!(stats.reached, BTreeMap::from([("network: cut both ways", 1)]));

@@ -25,10 +25,7 @@ use super::{
     conditions::reverse,
     delivery::{CallOutcome, Envelope},
 };
-use crate::{
-    nemesis::Link,
-    sim::{Host, SimRuntime, world},
-};
+use crate::sim::{Host, Link, SimRuntime, world};
 
 pub(super) struct SimTransport {
     pub(super) network: SimNetwork,

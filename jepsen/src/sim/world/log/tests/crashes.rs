@@ -9,7 +9,7 @@ use std::panic::catch_unwind;
 use rand::RngExt;
 
 use super::*;
-use crate::sim::bug::LogBug;
+use crate::sim::world::bug_kind::LogBug;
 
 fn random_below(end: u64) -> u64 {
     world::draw(Stream::Load, |rng| rng.random_range(0..end))
