@@ -10,15 +10,19 @@ jobs:
   gate:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        half: [debug, optimized]
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.half }}
       - if: failure()
         uses: actions/upload-artifact@v7
         with:
-          name: store
+          name: store-${{ matrix.half }}
           path: store
   macos:
     if: github.event_name != 'schedule'
@@ -51,7 +55,7 @@ jobs:
       - uses: actions/checkout@v7
       - run: rustup toolchain install
       - run: cargo test --locked
-      - run: cargo run --locked --example jepsen -- sim --seeds 20
+      - run: cargo --locked jepsen sim --seeds 20
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
@@ -83,7 +87,6 @@ jobs:
       - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          # cargo-deny panics on the test kit's renamed dev-dependency on itself.
           arguments: --workspace --exclude-dev
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
