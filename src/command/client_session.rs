@@ -345,7 +345,7 @@ impl SequenceGuard {
             "the floor never passes a command that may be retried"
         );
         let mut sequence = self.sequence;
-        if bug_injected(Bug::FreshRetry) {
+        if bug_injected(Bug::RetryRenumbered) {
             // Injected bug: each retry gets a new sequence number, so it is not deduplicated.
             sequence = sequencer.next_sequence;
             sequencer.next_sequence += 1;

@@ -435,7 +435,7 @@ impl Session {
         self.raise_retry_floor(retry_floor);
         // Below the floor, this may be a delayed duplicate whose response was already discarded.
         // The injected bug applies it again.
-        if sequence < self.retry_floor && !bug_injected(Bug::FloorIgnored) {
+        if sequence < self.retry_floor && !bug_injected(Bug::LateDuplicateApplied) {
             return DedupResult::Expired;
         }
         match self.responses.get(sequence) {

@@ -150,7 +150,7 @@ impl RevocationOutbox {
             // Injected bug: delivers a notice for every attempt.
             revoked.is_duplicate &= earlier_attempt
                 .is_some_and(|it| it.notice.outcome == revoked.notice.outcome)
-                && !bug_injected(Bug::LetterTwice);
+                && !bug_injected(Bug::DuplicateNotice);
             let was_returned = self.first_returned.get(&author).is_some_and(|it| *it <= sequence);
             if author.node == self.node_id && !was_returned && !revoked.is_duplicate {
                 notices.push(revoked.notice.clone());
@@ -272,7 +272,9 @@ impl RevocationOutbox {
             &mut self.state;
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
-        if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
+        if before.intersection(after).next() == Some(&self.node_id)
+            && !bug_injected(Bug::NoticesNotInherited)
+        {
             nodes.extend(before.difference(after));
             // On a removal, also adopt every other former member, because its successor may be the
             // node that is being removed now.

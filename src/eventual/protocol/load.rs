@@ -141,7 +141,7 @@ impl ProtocolState {
         let app_version = self.tentative.current().applier.running_app_version();
         for &(timestamp, author, sequence) in keys {
             let Some(mut logged) = responses.remove(&(author, sequence)) else { continue };
-            if bug_injected(Bug::AnswersForgotten) {
+            if bug_injected(Bug::RestartDropsNotices) {
                 // Injected bug: forgets the logged responses, so their revocation goes unnoticed.
                 continue;
             }

@@ -202,7 +202,7 @@ impl PeerState {
     pub(crate) fn activate_closed_timestamps(&mut self, local: &VersionVector) {
         let is_ready = |digest: &mut SyncDigest| {
             // Injected bug: honours a closed timestamp before its operations have arrived.
-            digest.is_covered_by(local) || bug_injected(Bug::PromiseTooEarly)
+            digest.is_covered_by(local) || bug_injected(Bug::FinalTooEarly)
         };
         while let Some(digest) = self.pending_digests.pop_front_if(is_ready) {
             self.closed_timestamp = self.closed_timestamp.max(digest.closed_timestamp);

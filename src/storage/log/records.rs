@@ -267,7 +267,7 @@ pub(crate) fn decode(bytes: &[u8], position: u64) -> Result<DecodedRecord, Strin
         return Err("the record does not belong at this position".into());
     }
     // Injected bug: accept a record whose checksum does not match.
-    if checksum(position, &bytes[4..length]) != raw.crc && !bug_injected(Bug::TornTailAccepted) {
+    if checksum(position, &bytes[4..length]) != raw.crc && !bug_injected(Bug::TornTail) {
         return Err("checksum does not match".into());
     }
     let record = decode_body(raw.kind, raw.body).map_err(|error| error.to_string())?;

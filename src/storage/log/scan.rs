@@ -107,7 +107,8 @@ pub(super) fn scan_with(
 
     let end = scanned.last().map_or(0, |file| file.end);
     // Injected bug: accept a log that has lost acknowledged data.
-    if end < watermark && watermark != UNKNOWN_WATERMARK && !bug_injected(Bug::DamageCut) {
+    if end < watermark && watermark != UNKNOWN_WATERMARK && !bug_injected(Bug::CorruptionTruncated)
+    {
         let reason = format!(
             "acknowledged data is missing. The log was acknowledged up to byte {watermark}, but \
              ends at byte {end}"
@@ -217,7 +218,7 @@ impl InvalidRecord<'_> {
     /// Returns the evidence that this is corruption, or `None` if it is a torn tail.
     pub(super) fn corruption_evidence(&self, watermark: u64) -> Option<String> {
         let position = self.start_position + self.offset as u64;
-        if bug_injected(Bug::DamageCut) {
+        if bug_injected(Bug::CorruptionTruncated) {
             // Injected bug: treat all corruption as a torn tail.
             return None;
         }

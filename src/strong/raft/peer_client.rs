@@ -181,11 +181,11 @@ impl<R: Runtime> RaftPeerClient<R> {
         };
         let reply = self.send(header, self.append_lane, Kind::Append, request, timeout).await;
         match reply.and_then(|reply| self.read_append_reply(&reply)) {
-            // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
+            // Injected bug `StaleHeartbeatConfirms`: let an old reply confirm a newer request.
             Ok(AppendReply::HigherVote(_))
                 if sent.is_none()
                     && acked_prev.is_some()
-                    && bug_injected(Bug::ReplyPassesForFresh) =>
+                    && bug_injected(Bug::StaleHeartbeatConfirms) =>
             {
                 Ok(AppendReply::Success)
             }

@@ -297,8 +297,8 @@ fn apply_remaining_log<R: Runtime>(
     state: ReplicatedState<R>,
     log: &dyn LogStore,
 ) -> std::io::Result<ReplicatedState<R>> {
-    // Injected bug `SurvivorForgets`: discard the unapplied part of the log.
-    if bug_injected(Bug::SurvivorForgets) {
+    // Injected bug `RecoveryDropsLog`: discard the unapplied part of the log.
+    if bug_injected(Bug::RecoveryDropsLog) {
         return Ok(state);
     }
     apply_log(state, log, u64::MAX)

@@ -42,8 +42,8 @@ pub(crate) fn first_log_id_after_restore(
     // Carry that excess over, rounded up to whole jumps so that all its backups give the same
     // result. Then add one jump for this restore.
     let bumps = last.index.saturating_sub(state_time_ms * INDEXES_PER_MS).div_ceil(INDEX_BUMP) + 1;
-    // Injected bug `SameIndex`: every restore of a backup starts at the same index.
-    let index = if !bug_injected(Bug::SameIndex) {
+    // Injected bug `RestoreReusesIndexes`: every restore of a backup starts at the same index.
+    let index = if !bug_injected(Bug::RestoreReusesIndexes) {
         wall_ms * INDEXES_PER_MS + bumps * INDEX_BUMP
     } else {
         last.index + INDEX_BUMP

@@ -161,8 +161,8 @@ impl<R: Runtime> SnapshotService<R> {
         let (Some(last), Some(log)) = (file.meta.last, self.ctx.log.upgrade()) else {
             return Ok(file);
         };
-        // Injected bug `CutBeforeKept`: truncate the log before the snapshot is durable.
-        if bug_injected(Bug::CutBeforeKept) {
+        // Injected bug `TruncateBeforeSnapshot`: truncate the log before the snapshot is durable.
+        if bug_injected(Bug::TruncateBeforeSnapshot) {
             return Ok(file);
         }
 

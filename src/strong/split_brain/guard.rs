@@ -100,11 +100,11 @@ impl<R: Runtime> SplitBrainGuard<R> {
     pub(crate) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
-        // Injected bug `DataForgotten`: ignore the evidence that this node has lost its data.
+        // Injected bug `WipedNodeServesAlone`: ignore the evidence that this node has lost its data.
         if let Some(from) = caller.node
             && caller.handshake_info.cluster != cluster_id
             && (from != node_id || self.is_lone_replica())
-            && !bug_injected(Bug::DataForgotten)
+            && !bug_injected(Bug::WipedNodeServesAlone)
         {
             self.fence.record_direct_contact(ForeignContact {
                 from,

@@ -202,9 +202,9 @@ pub(crate) fn recovery_obstacle(
             Some(RecoveryObstacle::OtherCluster)
         }
         LostMemberProbe::Failed(ErrorCode::HungUp) => Some(RecoveryObstacle::HangsUp),
-        // Injected bug `RefusalIsLoss`: treat a member that rejects connections as lost.
+        // Injected bug `RefusedPeerCountedLost`: treat a member that rejects connections as lost.
         LostMemberProbe::Failed(code)
-            if code.peer_may_be_alive() && !bug_injected(Bug::RefusalIsLoss) =>
+            if code.peer_may_be_alive() && !bug_injected(Bug::RefusedPeerCountedLost) =>
         {
             Some(RecoveryObstacle::Rejects)
         }

@@ -327,7 +327,7 @@ impl TentativeLog {
         let late_count = new_keys.partition_point(|key| Some(*key) < last);
         // Injected bug: skips the rollback that a late operation needs.
         if late_count == 0
-            || bug_injected(Bug::LateApplied)
+            || bug_injected(Bug::LateOperationNotReplayed)
             || self.try_apply_commuting(&new_keys[..late_count])
         {
             return self.replay(last);

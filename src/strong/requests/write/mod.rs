@@ -262,8 +262,9 @@ impl<R: Runtime> WriteService<R> {
         require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let command = self.encode_command(command, deadline).await?;
-        // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
-        let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
+        // Injected bug `TaskOutlivesLeadership`: let a leader task (a duty) outlive its leadership.
+        let term_guard =
+            if !bug_injected(Bug::TaskOutlivesLeadership) { Some(term_guard) } else { None };
 
         let propose = |proposal| async move {
             self.proposer.propose(term_guard, proposal, deadline).await?.into_response()

@@ -255,11 +255,11 @@ fn membership_churn(plan: &mut Plan) {
 }
 
 bugs! { STRONG Strong:
-    "torn-tail" Bug::Library(Lib::TornTailAccepted), 60, &[3], CRASHES, slow_fsyncs,
+    "torn-tail" Bug::Library(Lib::TornTail), 60, &[3], CRASHES, slow_fsyncs,
         "the WAL accepts a torn record as complete";
     "tear-is-damage" Bug::Library(Lib::TearIsDamage), 60, &[3], CRASHES, many_blackouts,
         "the WAL mistakes reordered sector writes for corruption";
-    "corruption-truncated" Bug::Library(Lib::DamageCut), 150, &[3, 5], &[Kind::Rot], high_load,
+    "corruption-truncated" Bug::Library(Lib::CorruptionTruncated), 150, &[3, 5], &[Kind::Rot], high_load,
         "the WAL mistakes corruption for a torn write and truncates it";
     "cache-believed" Bug::Library(Lib::CacheBelieved), 100, &[3],
         &[Kind::SyncFails, Kind::Power, Kind::Blackout], high_load,
@@ -270,7 +270,7 @@ bugs! { STRONG Strong:
         "a new WAL segment gets its final name before its contents are durable";
     "log-name-unsynced" Bug::Library(Lib::LogNameUnsynced), 60, &[3], CRASHES, high_load,
         "the directory is not fsynced after a WAL segment is created";
-    "truncation-not-durable" Bug::Library(Lib::TruncateForgets), 40, &[3, 5],
+    "truncation-not-durable" Bug::Library(Lib::TruncationNotDurable), 40, &[3, 5],
         &[Kind::Partition, Kind::Blackout], blackout_after_truncation,
         "truncated log entries reappear after a restart",
         cut_power_after_each_truncation;
@@ -309,15 +309,15 @@ bugs! { STRONG Strong:
         "a follower's read needs only the leader, although the two are no majority";
     "lease-read" Bug::Library(Lib::LeaseRead), 300, &[3], &[Kind::Skew], high_load,
         "a leader with a slow clock serves reads after its lease has expired";
-    "stale-heartbeat-confirms" Bug::Library(Lib::ReplyPassesForFresh), 40, &[3],
+    "stale-heartbeat-confirms" Bug::Library(Lib::StaleHeartbeatConfirms), 40, &[3],
         &[Kind::Pause, Kind::Partition], paused_leaders,
         "a paused leader treats a stale response as confirmation of its leadership";
     "no-dedup" Bug::Library(Lib::NoDedup), 20, &[3],
         &[Kind::Duplicates, Kind::Loss, Kind::Resets], high_load,
         "retries are not deduplicated";
-    "retry-renumbered" Bug::Library(Lib::FreshRetry), 20, &[3], &[Kind::Loss, Kind::Resets], high_load,
+    "retry-renumbered" Bug::Library(Lib::RetryRenumbered), 20, &[3], &[Kind::Loss, Kind::Resets], high_load,
         "each retry gets a new sequence number";
-    "late-duplicate-applied" Bug::Library(Lib::FloorIgnored), 100, &[3],
+    "late-duplicate-applied" Bug::Library(Lib::LateDuplicateApplied), 100, &[3],
         &[Kind::Duplicates, Kind::SlowLinks], high_load,
         "a delayed duplicate of a command is applied again";
     "expired-session-applies" Bug::Library(Lib::ExpiredSessionApplies), 100, &[3],
@@ -335,7 +335,7 @@ bugs! { STRONG Strong:
     "purge-early" Bug::Library(Lib::PurgeEarly), 60, &[3],
         &[Kind::Power, Kind::Blackout, Kind::PowerDuring], many_snapshots,
         "the log is purged before the snapshot is durable";
-    "truncate-before-snapshot" Bug::Library(Lib::CutBeforeKept), 200, &[3],
+    "truncate-before-snapshot" Bug::Library(Lib::TruncateBeforeSnapshot), 200, &[3],
         &[Kind::Blackout, Kind::Partition], conflicting_snapshots,
         "a conflicting log is truncated before the received snapshot is durable",
         isolate_each_new_leader;
@@ -375,28 +375,28 @@ bugs! { STRONG Strong:
         "a node skips a change when it fetches missing changes from a peer";
     "token-repeated" Bug::Library(Lib::TokenRepeated), 40, &[3], &[Kind::Partition], with_watches,
         "a restarted leader task reuses its fencing token";
-    "task-outlives-leadership" Bug::Library(Lib::DutyGoesOn), 40, &[3], &[Kind::Transfer, Kind::Partition], with_watches,
+    "task-outlives-leadership" Bug::Library(Lib::TaskOutlivesLeadership), 40, &[3], &[Kind::Transfer, Kind::Partition], with_watches,
         "a leader task keeps writing after its node has lost leadership";
     "age-ignored" Bug::Library(Lib::AgeIgnored), 40, &[3], &[Kind::Partition], with_watches,
         "a bounded-staleness read ignores its bound";
-    "entry-time-from-local-clock" Bug::Library(Lib::OwnTime), 20, &[3], &[Kind::Kill], high_load,
+    "entry-time-from-local-clock" Bug::Library(Lib::EntryTimeFromLocalClock), 20, &[3], &[Kind::Kill], high_load,
         "a member uses its own wall clock as an entry's timestamp";
-    "recovery-drops-log" Bug::Library(Lib::SurvivorForgets), 20, &[3], &[Kind::Recover], unchanged,
+    "recovery-drops-log" Bug::Library(Lib::RecoveryDropsLog), 20, &[3], &[Kind::Recover], unchanged,
         "forced recovery discards the log entries after the last snapshot";
-    "split-brain-undetected" Bug::Library(Lib::SchismUnnoticed), 10, &[3, 5], &[Kind::SplitBrain], unchanged,
+    "split-brain-undetected" Bug::Library(Lib::SplitBrainUndetected), 10, &[3, 5], &[Kind::SplitBrain], unchanged,
         "both sides of a split brain keep acknowledging writes";
-    "refused-peer-counted-lost" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::SplitBrain], unchanged,
+    "refused-peer-counted-lost" Bug::Library(Lib::RefusedPeerCountedLost), 20, &[3, 5], &[Kind::SplitBrain], unchanged,
         "forced recovery treats peers that reject connections as lost";
     "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[], short_safety_phase,
         "a forced recovery is offered and accepted beside a restored cluster",
         restore_beside_added_member;
     "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::SplitBrain], unchanged,
         "a member obeys a removal notice from a different cluster";
-    "wiped-node-serves-alone" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
+    "wiped-node-serves-alone" Bug::Library(Lib::WipedNodeServesAlone), 10, &[3, 5], &[Kind::FreshStart], unchanged,
         "a node that lost its disk serves as a new single-node cluster";
     "movers-apart" Bug::Library(Lib::MoversApart), 100, &[3], &[Kind::MoveMost], lagging_follower_stays,
         "members that change address at the same time do not rediscover each other";
-    "fork-not-notified" Bug::Library(Lib::RivalUntold), 100, &[3], &[], short_safety_phase,
+    "fork-not-notified" Bug::Library(Lib::ForkNotNotified), 100, &[3], &[], short_safety_phase,
         "a live cluster does not notify a cluster that was force-recovered from it",
         recover_without_name_resolution;
     "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[], short_safety_phase,
@@ -414,10 +414,10 @@ bugs! { STRONG Strong:
     "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[], short_safety_phase,
         "writes from a client behind a load balancer are not forwarded to the leader",
         |case| case.add(ScenarioKind::OperatorActions);
-    "restore-reuses-indexes" Bug::Library(Lib::SameIndex), 100, &[3], &[], short_safety_phase,
+    "restore-reuses-indexes" Bug::Library(Lib::RestoreReusesIndexes), 100, &[3], &[], short_safety_phase,
         "two restores of the same backup reuse log indexes",
         restore_twice;
-    "restore-lowers-token" Bug::Library(Lib::TokenFalls), 10, &[3], &[], short_safety_phase,
+    "restore-lowers-token" Bug::Library(Lib::RestoreLowersToken), 10, &[3], &[], short_safety_phase,
         "fencing tokens decrease after a restore",
         restore_after_clock_skew;
     "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[], short_safety_phase,
@@ -454,9 +454,9 @@ bugs! { EVENTUAL Eventual:
     "ack-before-sync" Bug::Library(Lib::AckBeforeSync), 40, &[3],
         &[Kind::Power, Kind::Blackout], slow_fsyncs,
         "a write is acknowledged before it is durable";
-    "late-operation-not-replayed" Bug::Library(Lib::LateApplied), 40, &[3], &[Kind::Partition], high_load,
+    "late-operation-not-replayed" Bug::Library(Lib::LateOperationNotReplayed), 40, &[3], &[Kind::Partition], high_load,
         "later operations are not replayed when an operation arrives out of order";
-    "final-too-early" Bug::Library(Lib::PromiseTooEarly), 60, &[3],
+    "final-too-early" Bug::Library(Lib::FinalTooEarly), 60, &[3],
         &[Kind::Partition, Kind::Loss, Kind::SlowLinks], high_load,
         "operations become final while earlier operations can still arrive";
     "delay-for-clock" Bug::Library(Lib::DelayForClock), 40, &[3], &[Kind::Pause, Kind::SlowLinks],
@@ -475,7 +475,7 @@ bugs! { EVENTUAL Eventual:
     "finality-forgotten" Bug::Library(Lib::FinalityForgotten), 40, &[3],
         &[Kind::Kill, Kind::Partition], high_load,
         "final operations become tentative again after a restart";
-    "restart-drops-notices" Bug::Library(Lib::AnswersForgotten), 40, &[3],
+    "restart-drops-notices" Bug::Library(Lib::RestartDropsNotices), 40, &[3],
         &[Kind::Partition, Kind::Kill], high_load,
         "responses sent before a restart are revoked without a notice";
     "leaves-at-once" Bug::Library(Lib::LeavesAtOnce), 40, &[3], &[], high_load,
@@ -487,13 +487,13 @@ bugs! { EVENTUAL Eventual:
     "retry-applied" Bug::Library(Lib::NoDedup), 40, &[3],
         &[Kind::Duplicates, Kind::Loss, Kind::Resets], high_load,
         "retries are not deduplicated, on the same node or across nodes";
-    "minority-removes-members" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[], high_load,
+    "minority-removes-members" Bug::Library(Lib::MinorityRemovesMembers), 10, &[3, 5], &[], high_load,
         "a minority removes members during a partition",
         |case| case.add(ScenarioKind::RemoveBoth);
-    "notices-not-inherited" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Partition], high_load,
+    "notices-not-inherited" Bug::Library(Lib::NoticesNotInherited), 40, &[3], &[Kind::Partition], high_load,
         "no member takes over the revocation notices of a removed member",
         |case| case.add(ScenarioKind::Decommission);
-    "duplicate-notice" Bug::Library(Lib::LetterTwice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], high_load,
+    "duplicate-notice" Bug::Library(Lib::DuplicateNotice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], high_load,
         "a retried command produces two revocation notices";
     "slow-clock-trusted" Bug::Library(Lib::SlowClockTrusted), 10, &[3], &[], high_load,
         "a node whose clock is behind wins every conflict",

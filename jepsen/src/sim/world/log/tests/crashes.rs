@@ -151,12 +151,12 @@ fn crash_tests_catch_every_injected_bug() {
         LogBug::EnospcSwallowed,
     ];
     let library = [
-        Lib::TornTailAccepted,
+        Lib::TornTail,
         Lib::TearIsDamage,
         Lib::LogFilesOverlap,
         Lib::LogNameUnsynced,
         Lib::LogFileUnsynced,
-        Lib::TruncateForgets,
+        Lib::TruncationNotDurable,
     ];
     for injected in
         wrapper.map(BugUnderTest::Wrapper).into_iter().chain(library.map(BugUnderTest::Library))
