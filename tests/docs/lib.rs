@@ -19,6 +19,9 @@ mod pages {
     #[doc = include_str!("../../README.md")]
     mod readme {}
 
+    #[doc = include_str!("../../docs/clients.md")]
+    mod clients {}
+
     #[doc = include_str!("../../docs/configuration.md")]
     mod configuration {}
 
@@ -28,23 +31,18 @@ mod pages {
     #[doc = include_str!("../../docs/groups.md")]
     mod groups {}
 
+    #[doc = include_str!("../../docs/http.md")]
+    mod http {}
+
     #[doc = include_str!("../../docs/leader-tasks.md")]
     mod leader_tasks {}
 
     #[doc = include_str!("../../docs/members.md")]
     mod members {}
 
-    #[doc = include_str!("../../docs/monitoring.md")]
-    mod monitoring {}
-
-    #[doc = include_str!("../../docs/openapi.md")]
-    mod openapi {}
-
     #[doc = include_str!("../../docs/recovery.md")]
     mod recovery {}
 
-    #[doc = include_str!("../../docs/reference.md")]
-    mod reference {}
     #[doc = include_str!("../../docs/retries.md")]
     mod retries {}
 

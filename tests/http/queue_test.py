@@ -197,7 +197,7 @@ def a_generated_client_survives_the_leader(nodes: "list[subprocess.Popen[bytes]]
     run(["openapi-python-client", "generate", "--path=openapi.json", "--meta=none", "--fail-on-warning"])
     sys.path.append(str(work))
     manual: dict[str, Any] = {}
-    exec((ROOT / "docs/openapi.md").read_text().split("```python")[1].split("```")[0], manual)  # noqa: S102
+    exec((ROOT / "docs/http.md").read_text().split("```python")[1].split("```")[0], manual)  # noqa: S102
 
     jobs: list[int] = []
     stop = threading.Event()
@@ -278,7 +278,7 @@ def nginx_passes_events_and_limits_only_the_named_query() -> None:
 
 
 def an_event_source_outlasts_outages(nodes: "list[subprocess.Popen[bytes]]") -> None:
-    from_manual = (ROOT / "docs/service.md").read_text().split("```js")[1].split("```")[0]
+    from_manual = (ROOT / "docs/http.md").read_text().split("```js")[1].split("```")[0]
     (work / "watch.html").write_text(f"""<script>{from_manual}
         const report = (event) => fetch(`/test/log?${{event}}`, {{ method: "HEAD", cache: "no-store" }});
         watch("/api/peek/watch", (job) => report(`reopened-${{job?.[0]}}`));
