@@ -158,6 +158,20 @@ error_codes! {
     /// The member rejects reads and writes, because its cluster was formed by accident beside
     /// another one of the same name.
     60 SecondCluster "second-cluster";
+    /// The member is close to its memory limit.
+    61 LowMemory "low-memory";
+    /// The member cannot take a snapshot, for a reason other than a full disk.
+    62 SnapshotFailed "snapshot-failed";
+    /// Clones of the member's state share mutable data.
+    63 SharedState "shared-state";
+    /// The same commands give different results, or equal states are serialized differently.
+    64 Nondeterministic "nondeterministic";
+    /// In eventual mode, the member's replay has changed a response that was already final.
+    65 ChangedResponse "changed-response";
+    /// A restore or an earlier application version has dropped fields.
+    66 DroppedFields "dropped-fields";
+    /// The member's settings are probably a mistake.
+    67 Settings "settings";
 }
 
 impl ErrorCode {
@@ -256,7 +270,8 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked, 58 backlog-full, 59 split-brain, 60 second-cluster";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked, 58 backlog-full, 59 split-brain, 60 second-cluster, \
+            61 low-memory, 62 snapshot-failed, 63 shared-state, 64 nondeterministic, 65 changed-response, 66 dropped-fields, 67 settings";
         assert_eq!(all.join(", "), released);
     }
 

@@ -367,6 +367,13 @@ impl Refusal {
             | ErrorCode::Panicked
             | ErrorCode::SplitBrain
             | ErrorCode::SecondCluster
+            | ErrorCode::LowMemory
+            | ErrorCode::SnapshotFailed
+            | ErrorCode::SharedState
+            | ErrorCode::Nondeterministic
+            | ErrorCode::ChangedResponse
+            | ErrorCode::DroppedFields
+            | ErrorCode::Settings
             | ErrorCode::Damaged => Self::Invalid,
         }
     }

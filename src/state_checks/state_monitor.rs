@@ -89,7 +89,7 @@ impl<R: Runtime> StateMonitor<R> {
                 "the state contains a collection that is serialized in an arbitrary order{}. \
                  Members will stop when they compare their states, because equal states will \
                  appear to differ. Use a `BTreeSet` or the standard `HashSet`, or sort the \
-                 elements when serializing them; see docs/runbook.md#state-differs",
+                 elements when serializing them; see docs/runbook.md#nondeterministic",
                 in_field(&field)
             );
             warnings.raise(WarningKind::UnstableOrder, text);

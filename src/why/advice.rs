@@ -122,6 +122,22 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              wait. Leases and timers last twice as long until the wall clocks \
              catch up with cluster time."
         }
+        Cause::UnserializableState => {
+            "Overwrite the value that cannot be read back with a command, or fix its type."
+        }
+        Cause::SnapshotFailed => {
+            "Fix the reported cause, and run `sixbells snapshot` on that node."
+        }
+        Cause::Nondeterministic => {
+            "Make `apply` and the serialization of the state deterministic, and deploy that fix."
+        }
+        Cause::WritesBlocked
+        | Cause::OldTableReader
+        | Cause::SharedState
+        | Cause::ChangedResponse
+        | Cause::DroppedFields
+        | Cause::SlowCopy
+        | Cause::Settings => "Follow the instructions in the warning.",
         Cause::Unexplained => {
             "If the node has just started or joined, check again in a few seconds. If the problem \
              persists, check the node's log, CPU, disk and network."

@@ -52,11 +52,12 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
     let occupants = view.reports.iter().filter_map(|report| report.occupants.get(&node));
     let occupant = occupants.min_by_key(|it| matches!(it, Occupant::OldVolume { .. }));
 
+    let has_majority = view.live_voter_count() >= view.quorum_size();
     let next_step = match occupant {
         Some(Occupant::OldVolume { .. }) if can_heal(view, node) => {
             format!("Mount the volume of node {node}. If that is lost, {}.", remedy(view, node))
         }
-        _ if view.live_voter_count() < view.quorum_size() => {
+        _ if !has_majority => {
             "Restart each replica on the volume with which it last voted, and keep all others. A \
              replica cannot heal without a majority. If most disks are permanently lost, see \
              docs/recovery.md."
@@ -80,7 +81,11 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
         Some(occupant) => format!("{}.", capitalize(&occupant.describe(node))),
         None => format!("Node {node} restarted without its data."),
     };
-    finding(Cause::LostDisk, summary, vec![evidence.to_owned()], &next_step)
+    let cause = match occupant {
+        Some(Occupant::Waiting { .. }) if has_majority => Cause::ReplicaWaiting,
+        _ => Cause::LostDisk,
+    };
+    finding(cause, summary, vec![evidence.to_owned()], &next_step)
 }
 
 /// Finds replicas whose lists keep them from forming a cluster, or from healing later.

@@ -18,7 +18,7 @@ pub(super) fn catch_panics_differs(view: &ClusterView<'_>) -> Vec<Finding> {
     }
 
     vec![finding(
-        Cause::Other,
+        Cause::Settings,
         format!(
             "`catch_panics` is on for {}, but off for {}.",
             format_nodes(&with),

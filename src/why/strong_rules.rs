@@ -946,6 +946,8 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
         Cause::LostDisk => false,
         // An undecided comparison needs its own advice, even if another member has stopped.
         Cause::StateDiffers => false,
+        // A member's own settings are a separate problem from settings that differ between voters.
+        Cause::Settings => false,
         cause => existing.iter().any(|finding| finding.cause == cause),
     }
 }

@@ -78,7 +78,7 @@ const COPY_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const SLOW_COPY: Duration = Duration::from_millis(500);
 
 const SLOW_COPY_ADVICE: &str = "shrink the state, move large collections into tables, or turn \
-                                `catch_panics` off. See docs/runbook.md#slow-copy-of-the-state";
+                                `catch_panics` off. See docs/runbook.md#slow-copy";
 
 /// How often to look at the log while a new copy waits for it to be applied.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

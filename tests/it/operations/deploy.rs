@@ -165,8 +165,6 @@ fn every_alert_has_summary_description_and_runbook_link() {
             assert!(lines.iter().any(|line| line.starts_with(part)), "{alert} has no {part}");
         }
         let (page, section) = runbook_link(alert, &lines);
-        // `why` keeps the released cause for a waiting replica, and links to the section.
-        let section = if section == "replica-waiting" { "lost-disk" } else { section };
         let is_cause = Cause::ALL.iter().any(|cause| cause.to_string() == section);
         // Nodes know nothing about scheduled backups, so `why` has no cause for them.
         assert!(is_cause || page == "docs/recovery.md", "{alert}: {section} is not a `Cause`");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
-use super::{assert_no_violations, root};
+use super::{assert_no_violations, root, without_tests};
 
 /// Whether `code` defines a function, type or trait called `name`.
 fn defines(code: &str, name: &str) -> bool {
@@ -162,6 +162,33 @@ fn manual_has_no_broken_links() {
         }
     }
     assert!(broken.is_empty(), "broken links:\n  {}", broken.join("\n  "));
+}
+
+/// `Cause::Other` is for the warnings of other builds, and its section explains nothing.
+#[test]
+fn every_finding_has_its_own_cause() {
+    assert_no_violations("add a `Cause`, and its section in docs/runbook.md", |source| {
+        let code = without_tests(source).filter(|_| source.path.starts_with("src/why/"));
+        let lines = code.unwrap_or_default().lines();
+        lines
+            .filter(|line| line.contains("Cause::Other") || line.contains("Self::Other"))
+            .map(str::to_owned)
+            .collect()
+    });
+}
+
+#[test]
+fn messages_link_to_existing_sections_of_the_runbook() {
+    let sections = anchors(&fs::read_to_string(root().join("docs/runbook.md")).unwrap());
+    assert_no_violations("link to an existing section of the runbook", |source| {
+        let links = without_tests(source).unwrap_or_default().split("runbook.md#").skip(1);
+        links
+            .filter_map(|rest| rest.split(|c: char| !c.is_ascii_lowercase() && c != '-').next())
+            // An empty anchor is a placeholder in a format string.
+            .filter(|anchor| !anchor.is_empty() && !sections.contains(*anchor))
+            .map(|anchor| format!("there is no section {anchor}"))
+            .collect()
+    });
 }
 
 /// The rustdoc links to the packaged manual, because its readers may have no checkout.
