@@ -1,4 +1,4 @@
-//! Replays the inputs saved in `tests/fuzz/corpus`, including those that once broke a decoder.
+//! Replays the inputs saved in `tests/fuzz/corpus`, including those that the fuzzer has reported.
 
 use std::{fs, path::Path};
 

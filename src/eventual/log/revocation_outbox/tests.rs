@@ -90,7 +90,7 @@ fn only_successor_takes_over_unacked_notices() {
     }
 }
 
-/// Seed 1216 of `sim --careless --mode eventual` loses power in the middle of a removal.
+/// A node can lose power in the middle of a removal.
 #[test]
 fn unfinished_removal_takes_over_no_notices() {
     let mut outbox = RevocationOutbox::new(2);

@@ -65,7 +65,7 @@ enum Guard {
 #[derive(Clone)]
 struct Bootstrap {
     removed: Vec<Guard>,
-    /// Whether commitments are ever released, which they were not at `5e3c65df`.
+    /// Whether commitments are ever released.
     has_release: bool,
     attempts_max: usize,
     restarts_max: u8,
