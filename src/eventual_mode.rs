@@ -7,7 +7,52 @@
 //!
 //! These items can also be imported from the crate root.
 //!
+//! # Requests
+//!
+//! - Stable reads never go backwards on one node, but can if you switch nodes, especially to a new
+//!   one.
+//! - A reused idempotency key is detected at once only if the local node has the earlier command.
+//!
+//! # Monitoring
+//!
+//! The gauges `sixbells_alive` and `sixbells_ready` are updated only when you scrape `/metrics` or
+//! call [`EventualNode::metrics`]. Slow calls of `apply` and `query` are not reported.
+//!
+//! # Memory and disk
+//!
+//! - The size limit on tentative operations is `Config::log_keep_bytes`, but at least 1 KiB times
+//!   `Config::tentative_operations_max`. It does not count responses.
+//! - Final operations stay in memory until the next snapshot.
+//! - Besides its own notices, a node keeps a list of the same size for all members, in case it has
+//!   to deliver the notices of a lost one. If writes conflict often, consume the notices even if
+//!   you do not need them, or the log can grow to 2 GiB.
+//! - The check for mutable data that clones of the state share needs memory for one more copy of a
+//!   `BTreeMap`, and writes pause while that copy is made. The check skips the rows of a `Table`,
+//!   although in this mode they can share data too.
+//!
+//! # Membership changes
+//!
+//! - A new node serves no requests until it has reached every member, and holds the earlier final
+//!   writes only once it has caught up.
+//! - `add` fails if the members that respond would then lack the votes to remove a lost one. If a
+//!   member is lost while a new node is still waiting for it, and `remove` lacks the votes, call
+//!   [`EventualNode::recover`].
+//! - A new member passes on no commands until it has been in contact with every member. If members
+//!   depend on a hub, replace the hub while all of them are up.
+//!
+//! # Upgrades
+//!
+//! A node rejects a command that sets a new field while any member that the node has contacted
+//! lacks that field.
+//!
+//! If the replay check cannot cover the whole final state, a starting node compares its replayed
+//! responses with the recorded ones. After a difference, it starts with a warning in its status.
+//! For a response with a map, a set or an opaque type, it only logs that warning.
+//!
 //! # Relaying
+//!
+//! Each relaying member adds a delay of up to one heartbeat interval. A node's status and
+//! `sixbells why` report the missing links.
 //!
 //! A failed link first delays commands by several heartbeats. If it drops packets silently,
 //! finality pauses for about three seconds. A starting node looks for a relay for up to 500 ms

@@ -48,6 +48,10 @@ impl<S: StateMachine> fmt::Debug for Change<S> {
 }
 
 /// An ordered feed of applied commands, returned by [`Handle::changes`](crate::Handle::changes).
+///
+/// A client follows the feed at a random node, and fetches up to 16 MiB in each round trip. An idle
+/// consumer costs no more than an idle watch. A client notices that its cluster was replaced by a
+/// new one only if it was already running.
 pub struct Changes<S> {
     backend: Arc<dyn Backend>,
     /// The position after which the feed continues.
@@ -109,6 +113,11 @@ impl<S: StateMachine> Changes<S> {
     /// | [Retryable](Error::is_retryable) | An outage, or only an unreachable node may have the change. | Call `next` again. |
     /// | [`Gone`](crate::Refusal::Gone) | The change is lost for good. | Read the current state, and resume from its position. [`Error::resume_from`] skips only the lost changes. |
     /// | [`Misconfigured`](crate::Refusal::Misconfigured) | This application version lacks the command, or would drop one of its values. | Upgrade the consumer, and resume from the same position. |
+    ///
+    /// If only an unreachable node may have the change, the error becomes `Gone` once that node has
+    /// failed the retries for 30 s. `Gone` also stands for a change that cannot be delivered,
+    /// because its response could not be serialized, or it exceeds a client's 32 MiB message limit.
+    /// After all nodes have restarted, a retry of the last command can pass for a lost change.
     pub async fn next(&mut self) -> Result<Change<S>, Error> {
         let applied = loop {
             match self.buffered.next() {

@@ -22,6 +22,14 @@ use crate::{
 /// has the guarantees of the corresponding [`Handle`] method within that shard. Clones are cheap.
 /// See [`docs/groups.md`] for the setup.
 ///
+/// A shard's cluster name includes the shard count, as in `bank-3-of-8`, so a client with the wrong
+/// count cannot connect. One certificate may list the names of all the nodes on a machine, and a
+/// shared secret needs no extra setup. Each node logs inside a span such as
+/// `shard{name=bank-3-of-8}`, provided that your subscriber is installed before the node starts.
+///
+/// To move a shard's node to another machine, start one with a new ID there, run `sixbells members
+/// replace` with `--if-members` against that shard, and shut down the old node.
+///
 /// ```no_run
 /// # use sixbells::{Client, ClientConfig, Grouped, Groups};
 /// # async fn connect<Bank: Grouped>(addrs: [Vec<String>; 8]) -> anyhow::Result<()> {

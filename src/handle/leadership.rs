@@ -91,7 +91,8 @@ impl<S: StateMachine> Lead<S> {
     /// Returns a fencing token that increases each time the leader task starts on any node.
     ///
     /// Include it in requests to external systems, and have them reject tokens lower than the
-    /// highest they have seen.
+    /// highest they have seen. Two calls to `while_leading` get different tokens, even on the same
+    /// leader, so track the highest token of each task separately.
     #[doc(alias = "fencing_token")]
     pub fn token(&self) -> u64 {
         self.fencing_token

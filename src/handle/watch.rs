@@ -32,6 +32,10 @@ use crate::{
 pub(super) type Polled<T> = Result<(T, u64), Error>;
 
 /// A subscription to a query's result, returned by [`Handle::watch`](crate::Handle::watch).
+///
+/// A client's watch is a long poll. The client renews it every few seconds, or up to seven times
+/// less often if it has thousands of watches. Dropping the watch ends its poll at once. If the
+/// client's host vanishes, a node on Linux closes the connection within about 40 s.
 pub struct Watch<S: StateMachine> {
     backend: Arc<dyn Backend>,
     query: S::Query,
@@ -65,6 +69,11 @@ impl<S: StateMachine> Watch<S> {
     /// the latest one. This method is cancel safe, so it can be used in `tokio::select!`.
     /// Cancelling it does not keep the watch from noticing that its node has failed. A client's
     /// request stays in flight, and the next call gets its result.
+    ///
+    /// On a node's own handle, the first call performs a linearizable read, which starts over if
+    /// you cancel it, so allow that call a full round trip. Such a handle cannot switch nodes, and
+    /// returns a retryable error once its node has had no quorum for
+    /// [`Config::request_timeout`](crate::Config::request_timeout).
     ///
     /// # Errors
     /// If the error [is retryable](Error::is_retryable), call `next` again to resume. Otherwise the

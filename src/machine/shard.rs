@@ -53,7 +53,9 @@ pub trait Grouped: StateMachine {
     /// `u128` or reordering a struct's fields. After an upgrade that changes the state machine's
     /// types or [`RELEASE`](StateMachine::RELEASE), a node refuses to start if a command since its
     /// last snapshot now belongs to another shard. For the other cases, pin
-    /// [`group_of`](Self::group_of) in a test.
+    /// [`group_of`](Self::group_of) in a test, with many shards, so that a changed hash is unlikely
+    /// to go unnoticed. If you have moved the keys on purpose, take a snapshot with the previous
+    /// version first.
     type Key: Serialize;
 
     /// Returns the shard key of a command, or `None` if any shard may apply it and the caller must

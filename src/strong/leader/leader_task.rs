@@ -14,8 +14,8 @@
 //!   openraft checks the term when it appends. Within a term, the proposal queue rejects the writes
 //!   of an ended task.
 //! - A leader that loses its quorum, transfers leadership or is removed ends its task before a
-//!   new leader is elected. Tasks can overlap only if the old leader is paused or its clock is slow,
-//!   and their terms then tell them apart.
+//!   new leader is elected. Tasks can overlap only if the old leader is paused, its clock is slow,
+//!   or its election timeout is longer than its followers'. Their terms then tell them apart.
 
 use std::sync::atomic::Ordering;
 
