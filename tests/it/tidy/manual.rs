@@ -66,7 +66,7 @@ fn every_metric_is_documented() {
     let table = fs::read_to_string(root().join("src/telemetry/metric.rs")).unwrap();
     let table = metrics(table.lines().filter(|line| line.ends_with("\";")));
     assert!(table.len() > 30, "only {table:?}");
-    let manual = metrics(fs::read_to_string(root().join("docs/monitoring.md")).unwrap().lines());
+    let manual = metrics(fs::read_to_string(root().join("docs/reference.md")).unwrap().lines());
     assert_eq!(table.difference(&manual).collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
