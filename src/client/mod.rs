@@ -134,10 +134,55 @@ trait ClientBackend: Backend + CausalSessionBackend + ReceiptBackend {
 /// # }
 /// ```
 ///
+/// # DNS names
+/// If a name has several addresses, the client tries another every 250 ms until one responds, and
+/// moves on from a node that is empty or has no leader. If a name stops resolving, its last known
+/// IP addresses are still used, but only if they lead to the same member or cluster as before.
+///
+/// # Probes
+/// The client probes a node whose response is overdue, and remembers a silent node even if you
+/// cancel the call, so failover works if you wrap every call in a short `timeout`. It probes a
+/// failed node every 2 s. While watches or change feeds are waiting, it sends one or two probes per
+/// second, however many of them there are. A backup whose node falls silent starts again on another
+/// node.
+///
+/// # Slow links
+/// [`ClientConfig::attempt_timeout`] must be long enough to transmit your largest command. Requests
+/// to a node share one connection, so a large query result delays other responses, even if that
+/// query has timed out. Use a separate client for such queries. Watches, change feeds and waits
+/// take one more connection for every 512 of them.
+///
+/// # Logging
+/// The client logs the request ID of a write that takes a second or more, at most once every 10 s.
+/// It logs each kind of connection failure once, until the node has responded again.
+///
+/// # Tokio runtimes
+/// Requests need a tokio runtime with timers and I/O. On a plain thread, run them with
+/// `tokio::runtime::Handle::block_on`.
+///
+/// Any number of runtimes can share a client, as the workers of actix-web do. All its connections
+/// run on the runtime of its first call. If that runtime ends, the client reconnects on the runtime
+/// of a later call, and retries the requests that were in flight.
+///
+/// **While the runtime that runs the connections is blocked, every call waits, and then fails at
+/// its deadline.** A single-threaded runtime counts as blocked between two calls to `block_on`. So
+/// make the first call on a runtime that never blocks, such as the one in `main`.
+///
+/// Give a runtime that blocks for long periods its own client. If it blocks while it makes the
+/// client's first write, or while it probes a slow node, calls from other runtimes can time out. A
+/// pending call or watch also stalls while the runtime that started it is blocked, even if you have
+/// moved its future to another runtime.
+///
+/// A node's [`Handle`] needs no such care, because the node has its own threads. The exception is
+/// [`Node::in_memory`](crate::Node::in_memory), which must not be used after its runtime has ended.
+///
 /// # Restored clusters
 /// The client follows a restored or re-created cluster at its addresses. It returns to a cluster
 /// that it has left only if that cluster has a leader, and now responds at every configured address
 /// that led to the current one. Otherwise, an outage could send writes to an abandoned cluster.
+///
+/// If a new client's addresses belong to two clusters with the same name, and both have a leader,
+/// the client rejects every request.
 ///
 /// # Eventual mode
 /// In eventual mode (see [`ClientConfig::mode`]), any node can serve requests. The client starts
