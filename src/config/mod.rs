@@ -22,6 +22,9 @@ pub(crate) const DEFAULT_CLUSTER_NAME: &str = "sixbells";
 /// The defaults suit three to seven nodes in one region, with disks that fsync within a few
 /// milliseconds. See [`docs/configuration.md`] for an overview.
 ///
+/// Eventual mode has no leader, so there the settings for a leader's replication apply to every
+/// node.
+///
 /// [`docs/configuration.md`]: https://docs.rs/crate/sixbells/latest/source/docs/configuration.md
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -73,7 +76,8 @@ pub struct Config {
     ///
     /// After a timeout, batches shrink to fit the link's bandwidth, in both consistency modes. An
     /// entry that is too large to arrive in time gets a longer timeout, up to
-    /// [`snapshot_timeout`](Self::snapshot_timeout).
+    /// [`snapshot_timeout`](Self::snapshot_timeout). A link must carry more than 4 KiB within this
+    /// timeout.
     pub append_timeout: Duration,
 
     /// How long a snapshot transfer may stall, and how long `Node::add` waits for a new member to
@@ -114,10 +118,9 @@ pub struct Config {
     /// the outcome of its last command. Each session, with its unacknowledged responses, takes
     /// space in memory and in snapshots; see [`docs/performance.md`].
     ///
-    /// **In eventual mode, exceeding this limit can lose acknowledged writes.** A session expires
-    /// at a position in the final order, and its later writes are discarded, even if a partitioned
-    /// node has already acknowledged them. Allow for all sessions that may be opened on any node
-    /// during a partition.
+    /// In eventual mode, an acknowledged command reopens its session if another node has evicted
+    /// it. **A command that two nodes have accepted is applied twice** if this many other sessions
+    /// are used between the two attempts.
     ///
     /// [`docs/performance.md`]: https://docs.rs/crate/sixbells/latest/source/docs/performance.md
     pub sessions_max: u64,
@@ -137,7 +140,21 @@ pub struct Config {
     /// for 20,000 keyed writes per second.
     ///
     /// When it is exceeded, the oldest keys are evicted. If all keys are younger than
-    /// [`keys_time`](Self::keys_time), writes with a new key fail with `Overloaded` instead.
+    /// [`keys_time`](Self::keys_time), writes with a new key fail with `Overloaded` instead. Each
+    /// key counts as 128 bytes, plus the key itself and its response. The writes in flight can
+    /// exceed the limit.
+    ///
+    /// A key that was first used while timers were paused looks older than it is, so the leader
+    /// keeps more keys for one `keys_time`:
+    ///
+    /// - After it restarts or installs a snapshot, which may hide a pause, the limit is twice as
+    ///   high. If you deploy more often than `keys_time`, size the memory for that.
+    /// - After it sees a pause, it evicts no key. It refuses new ones beyond twice the limit, or
+    ///   three times if the pause began within `keys_time` of a restart.
+    ///
+    /// If the leader knows of a pause only through a snapshot, and the keys reach twice the limit,
+    /// a key from the pause can be evicted early, by up to the length of the pause. A retry with
+    /// that key then runs again.
     pub keys_bytes_max: u64,
 
     /// The number of applied log entries that triggers a snapshot, unless
@@ -146,6 +163,9 @@ pub struct Config {
     /// An entry usually holds one command. Under load, up to 64 KiB of commands are batched into
     /// one entry. A state that is larger than `snapshot_bytes` waits for about three times as many
     /// entries, while they take less than half its size.
+    ///
+    /// To limit the replay at startup, a node in strong mode also takes a snapshot after it has
+    /// spent 10 s in `apply` and `tick`, plus a second for each 10 MiB of its last snapshot.
     ///
     /// In eventual mode, this setting counts final operations. A node that has fewer new ones also
     /// takes a snapshot after logging its clock this many times, which it does twice a second.
@@ -181,8 +201,7 @@ pub struct Config {
     /// of a follower's unapplied entries.
     ///
     /// In eventual mode, this limits the size of the [tentative
-    /// operations](Self::tentative_operations_max), and how much of the log is retained after a
-    /// [forced recovery](crate::EventualNode::recover).
+    /// operations](Self::tentative_operations_max).
     pub log_keep_bytes: u64,
 
     /// The memory for the latest commands and their responses, which the [change
@@ -219,8 +238,11 @@ pub struct Config {
     /// and is capped at 10% of one core, so large states are compared less often. Members with
     /// different intervals compare at common multiples.
     ///
-    /// Members also compare once a minute, and when they are idle. In eventual mode, the interval
-    /// counts final operations.
+    /// Members also compare once a minute, and when they are idle. If no majority shares a hash in
+    /// one of those comparisons, they only warn. In eventual mode, the interval counts final
+    /// operations.
+    ///
+    /// The replay check and the check for shared mutable data each use up to 1% of a core more.
     ///
     /// A value of 0 disables the [replay check](crate::StartError::ReplayDiffers) too.
     pub state_hash_entries: u64,

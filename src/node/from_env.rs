@@ -67,8 +67,9 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// `SIXBELLS_BOOTSTRAP`, `_CATCH_PANICS`, `_HEAL_INTERVAL`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`,
     /// `_ADMIN_NAME`, `_CLUSTER`, `_SECRET` and `_ALLOW_PLAINTEXT` set the options of those names.
-    /// `SIXBELLS_SECRET` is the path of a file. An empty variable counts as unset.
-    /// [`docs/configuration.md`] has the formats.
+    /// `SIXBELLS_SECRET` is the path of a file. `SIXBELLS_CLUSTER` may include a shard's suffix, as
+    /// in `bank-3-of-8`. An empty variable counts as unset. [`docs/configuration.md`] has the
+    /// formats.
     ///
     /// # Errors
     /// [`StartError::Config`] names the variable that is missing or invalid, and its format.

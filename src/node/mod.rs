@@ -218,6 +218,10 @@ impl<S: StateMachine> Node<S> {
 
     /// Transfers leadership to the voter `to`, and waits until it is the leader.
     ///
+    /// Writes wait meanwhile. The target needs two-way links to a majority of the voters. It must
+    /// receive the leader's log within two election timeouts, and apply it within two more. Unlike
+    /// a membership change, a transfer works even if the leader is stuck in `apply`.
+    ///
     /// # Errors
     /// - `Refused` if the target is not a voter, is unreachable, or lags in replicating or applying
     ///   the log.

@@ -1,7 +1,7 @@
 //! Warnings about settings that are probably mistakes.
 //!
-//! These settings do not prevent startup, because existing programs use them, and tests may do so
-//! on purpose.
+//! These settings do not prevent startup, because a node must be able to reopen its own data, and
+//! tests may use them on purpose.
 
 use super::setup::NodeSetup;
 use crate::{

@@ -7,6 +7,9 @@
 //!
 //! Control characters in untrusted text are escaped. To prevent log flooding, repeated denials are
 //! counted and logged once a minute per client and operation.
+//!
+//! An arrival has the outcome `asked`. Requests between members are not recorded. A node that is
+//! killed never logs the outcomes of operations in flight, or its last count of denials.
 
 use std::{
     collections::BTreeMap,

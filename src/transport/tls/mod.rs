@@ -182,7 +182,9 @@ impl Tls {
     ///
     /// A node's certificate needs two names: the host of its address, and `node-ID.CLUSTER`, such
     /// as `node-3.bank`. Any other certificate belongs to a client, which is identified by its
-    /// first DNS name.
+    /// first DNS name. A CA with name constraints must permit the nodes' names.
+    ///
+    /// When a certificate expires, its connections are closed within about a minute.
     ///
     /// A CA often signs for other services too. A node therefore starts only if it names its
     /// [cluster](crate::Builder::cluster), and calls [`only_granted`](Self::only_granted) or
@@ -219,6 +221,12 @@ impl Tls {
     /// Set it on every node, with a rolling restart. If it names a member, such as `node-3.bank`,
     /// set it on the clients too. Copy the name from the certificate: a replica that has healed as
     /// node 103 is still `node-3.bank`. It is an error with a [`Secret`].
+    ///
+    /// Revoke a client with this method, and not only by removing its grant, because
+    /// `sixbells why` compares the members' deny lists, but not their grants.
+    ///
+    /// In eventual mode, a refused node cannot learn that it was removed. It accepts writes until
+    /// you stop it, and `sixbells unreplicated` may list writes that the other members have.
     #[doc(alias("deny", "revoke", "denylist"))]
     pub fn refuse(mut self, name: impl Into<String>) -> Self {
         self.access.deny(&name.into());

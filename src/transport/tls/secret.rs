@@ -44,7 +44,8 @@ const RIGHTS_NAMES: [(&str, Rights); 3] =
 /// offline. Credentials work in every cluster that has the secret, so give each cluster its own.
 ///
 /// During a rotation, a file holds several secrets, one per line. The first is used to
-/// authenticate, and all are trusted. See [`docs/security.md`].
+/// authenticate, and all are trusted. See [`docs/security.md`]. A running node rejects a file in
+/// which a missing newline has joined two secrets, but a starting node sees one long secret.
 ///
 /// ```
 /// use sixbells::{Rights, Secret};
