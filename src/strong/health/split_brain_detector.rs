@@ -103,7 +103,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Runs one split-brain check, and stops the node or updates the fence as needed.
     async fn detect_split_brain(&self) {
         let mut keep_warning = self.split_brain_guard.update_bootstrap_fence();
-        // Injected bug `SplitBrainUndetected`: skip the checks for a split brain (a schism) between a
+        // Injected bug `SplitBrainUndetected`: skip the checks for a split brain between a
         // fork and its original.
         if bug_injected(Bug::SplitBrainUndetected) {
             return;
@@ -234,7 +234,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// whether the fork's leader fenced its writes.
     async fn notify_fork(&self, ForeignNode { addr, status, .. }: &ForeignNode) -> bool {
         let timeout = self.ctx.config.append_timeout;
-        // Injected bug `ForkNotNotified`: do not tell the fork (the rival) that this cluster serves.
+        // Injected bug `ForkNotNotified`: do not tell the fork that this cluster serves.
         if bug_injected(Bug::ForkNotNotified) {
             return false;
         }

@@ -262,7 +262,7 @@ impl<R: Runtime> WriteService<R> {
         require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let command = self.encode_command(command, deadline).await?;
-        // Injected bug `TaskOutlivesLeadership`: let a leader task (a duty) outlive its leadership.
+        // Injected bug `TaskOutlivesLeadership`: let a leader task outlive its leadership.
         let term_guard =
             if !bug_injected(Bug::TaskOutlivesLeadership) { Some(term_guard) } else { None };
 
