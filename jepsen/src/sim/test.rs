@@ -110,7 +110,7 @@ use std::{
 };
 
 use rand::rngs::SmallRng;
-use sixbells::StateMachine;
+use sixbells::{Mode, StateMachine};
 
 use super::{
     cluster::{BootstrapOptions, upgrade::OldVersion},
@@ -302,6 +302,9 @@ impl<S: StateMachine> Test<S> {
         if let Some(plan) = env::var_os("SIXBELLS_PLAN") {
             let plan = fs::read(&plan).map_err(|error| error.to_string()).and_then(|bytes| {
                 let plan: Plan = serde_json::from_slice(&bytes).map_err(|e| e.to_string())?;
+                if plan.mode != Mode::Strong {
+                    return Err("a test can run only in strong mode".to_owned());
+                }
                 plan.check().map(|()| plan)
             });
             match plan {

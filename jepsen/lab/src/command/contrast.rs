@@ -11,10 +11,7 @@ use anyhow::Context;
 use clap::Args;
 use sixbells::Mode;
 use sixbells_checker::{errln, outln, report::Exit, terminal::ColorChoice};
-use sixbells_jepsen::internal::{
-    plan::{Kind, Phase},
-    seeds,
-};
+use sixbells_jepsen::internal::{plan::Kind, seeds};
 use sixbells_test::store::RunFolder;
 
 use super::{BadArguments, shutdown_signal};
@@ -198,10 +195,8 @@ fn parse_fault(name: &str, processes: bool) -> Result<Kind, BadArguments> {
         if processes { ("contrast --processes", PROCESS_FAULTS) } else { ("contrast", Kind::ALL) };
     // Only the faults that both modes get during the load are comparable. There is no old version
     // to upgrade from.
-    let is_comparable = |kind: &Kind| {
-        matches!(kind.phase(Mode::Eventual), Phase::Safety | Phase::Overlay)
-            && *kind != Kind::Upgrade
-    };
+    let is_comparable =
+        |kind: &Kind| kind.phase(Mode::Eventual).is_timed() && *kind != Kind::Upgrade;
     let supported = || kinds.iter().copied().filter(is_comparable);
     supported().find(|kind| kind.name() == name).ok_or_else(|| {
         let names = supported().map(Kind::name).collect::<Vec<_>>().join(", ");

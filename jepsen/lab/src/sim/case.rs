@@ -148,7 +148,8 @@ fn with_mandatory_scenarios(
 ) -> Vec<&dyn Scenario<Workbench>> {
     let mut scenarios = optional;
     match mode {
-        Mode::Strong => scenarios.push(&TableFileSize),
+        // This must precede any scenario that replaces a disk.
+        Mode::Strong => scenarios.insert(0, &TableFileSize),
         Mode::Eventual => {
             scenarios.insert(0, &Converge);
             scenarios.push(&Finalize);

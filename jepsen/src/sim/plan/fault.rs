@@ -153,14 +153,23 @@ pub enum Phase {
     Never,
     /// During the safety phase, on the main schedule.
     Safety,
-    /// During the safety phase, on a schedule of its own. These faults last longer, and overlap
-    /// those of the main schedule.
+    /// During the safety phase, on a schedule of its own, so that it overlaps the other faults.
     Overlay,
+    /// Like `Overlay`, but with few faults, which last long enough for a slow leader to transfer
+    /// its leadership.
+    Slowdown,
     /// On the healed cluster, where it must succeed.
     Liveness,
     SafetyAndLiveness,
     /// As the last step of a run.
     Ending,
+}
+
+impl Phase {
+    /// Whether the fault is one of a plan's timed steps.
+    pub fn is_timed(self) -> bool {
+        matches!(self, Self::Safety | Self::Overlay | Self::Slowdown | Self::SafetyAndLiveness)
+    }
 }
 
 macro_rules! kinds {
@@ -176,7 +185,7 @@ macro_rules! kinds {
             /// All fault kinds.
             pub const ALL: &[Kind] = &[$(Kind::$kind),*];
 
-            /// Returns the name used on the command line.
+            /// Returns the fault's name, such as `slow-disk`.
             pub fn name(self) -> &'static str {
                 match self { $(Kind::$kind => $name),* }
             }
@@ -243,7 +252,7 @@ kinds! { |rng, target, number|
     Snapshots "snapshots", SafetyAndLiveness, Never;
     Restart "restart", Safety, Safety, target;
     RollingRestart "rolling-restart", SafetyAndLiveness, Safety;
-    Upgrade "upgrade", Safety, Safety;
+    Upgrade "upgrade", Safety, Overlay;
     Backup "backup", SafetyAndLiveness, Liveness, target;
     Recover "recover", Ending, Never;
     WrongDate "wrong-date", Safety, Safety, target, Duration::from_secs(rng.random_range(1..7_200));
@@ -254,10 +263,10 @@ kinds! { |rng, target, number|
         target, one_of(rng, [Split::Refused, Split::CutOff, Split::Grown]);
     FreshStart "fresh-start", Ending, Never, target;
     RareBranches "rare-branches", Overlay, Overlay, rng.random();
-    Bandwidth "bandwidth", Overlay, Overlay, target, kib(one_of(rng, [1, 4, 16]));
-    SlowApply "slow-apply", Overlay, Never,
+    Bandwidth "bandwidth", Slowdown, Slowdown, target, kib(one_of(rng, [1, 4, 16]));
+    SlowApply "slow-apply", Slowdown, Never,
         target, one_of(rng, [millis(20), millis(500), Duration::MAX]);
-    SlowQuery "slow-query", Overlay, Never, target, millis(one_of(rng, [300, 3_500]));
+    SlowQuery "slow-query", Slowdown, Never, target, millis(one_of(rng, [300, 3_500]));
 }
 
 impl FaultTarget {

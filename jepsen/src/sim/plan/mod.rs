@@ -173,9 +173,8 @@ impl PlanConstraints {
     }
 }
 
-/// The share of plans that use a given kind of fault, and the share that have an ending.
+/// The share of plans that use a given kind of fault.
 const KIND_PROBABILITY: f64 = 0.3;
-const ENDING_PROBABILITY: f64 = 0.6;
 
 /// The maximum cluster size, which is larger than clusters are in practice.
 const NODES_MAX: u64 = 9;
@@ -249,7 +248,9 @@ impl Plan {
         }
 
         plan.generate_faults(rng, constraints);
-        plan.cancels = !plan.steps.is_empty() && rng.random_bool(0.3);
+        // A stream of its own, so that both modes of a comparison cancel their calls alike.
+        let cancels = SmallRng::seed_from_u64(seed ^ 0x6361_6e63).random_bool(0.3);
+        plan.cancels = cancels && !plan.steps.is_empty();
         plan
     }
 
@@ -257,7 +258,10 @@ impl Plan {
         let kinds = constraints.select(&[Phase::Safety, Phase::SafetyAndLiveness], rng);
         self.schedule_faults(&kinds, rng, constraints);
         for kind in constraints.select(&[Phase::Overlay], rng) {
-            self.schedule_overlay(kind, rng);
+            self.schedule_faults(&[kind], rng, constraints);
+        }
+        for kind in constraints.select(&[Phase::Slowdown], rng) {
+            self.schedule_slowdowns(kind, rng);
         }
         self.steps.sort_by_key(|step| step.at);
 
@@ -266,12 +270,16 @@ impl Plan {
         operations.extend(constraints.select(&[Phase::Liveness], rng));
         self.after_healing = operations.iter().map(|kind| kind.draw(rng, self.nodes)).collect();
 
-        // All endings but a forced recovery need a majority beside their target.
+        // A forced recovery matters most, so it is as likely as any other kind of fault. The other
+        // endings share half of the remaining plans, and need a majority beside their target.
         let mut endings = constraints.kinds_in(&[Phase::Ending]);
         endings.retain(|kind| self.nodes >= 3 || *kind == Kind::Recover);
-        if constraints.uses_all_faults || rng.random_bool(ENDING_PROBABILITY) {
-            self.ending = endings.choose(rng).map(|kind| kind.draw(rng, self.nodes));
+        if !constraints.uses_all_faults {
+            let recovers = rng.random_bool(KIND_PROBABILITY);
+            let has_other = !recovers && rng.random_bool(0.5);
+            endings.retain(|kind| if *kind == Kind::Recover { recovers } else { has_other });
         }
+        self.ending = endings.choose(rng).map(|kind| kind.draw(rng, self.nodes));
     }
 
     /// Schedules random faults of the given `kinds` throughout the safety phase.
@@ -292,9 +300,8 @@ impl Plan {
         }
     }
 
-    /// Schedules faults of one kind, which do not overlap each other. Most are long enough for a
-    /// slow leader to transfer its leadership.
-    fn schedule_overlay(&mut self, kind: Kind, rng: &mut SmallRng) {
+    /// Schedules slowdowns of one kind, which do not overlap each other.
+    fn schedule_slowdowns(&mut self, kind: Kind, rng: &mut SmallRng) {
         let mut at = millis(rng.random_range(200..1_500));
         while at < self.active {
             let lasting = millis(rng.random_range(500..8_000)).min(self.active - at);
@@ -320,7 +327,15 @@ impl Plan {
             _ => true,
         };
 
+        let phase = |fault: &Fault| fault.kind().phase(self.mode);
+        let is_operation =
+            |fault| matches!(phase(fault), Phase::Liveness | Phase::SafetyAndLiveness);
+        let has_valid_phases = self.steps.iter().all(|step| phase(&step.fault).is_timed())
+            && self.after_healing.iter().all(is_operation)
+            && self.ending.iter().all(|fault| phase(fault) == Phase::Ending);
+
         let rules = [
+            (has_valid_phases, "a fault does not suit its phase of the run, or the mode"),
             ((1..=NODES_MAX).contains(&self.nodes), "`nodes` must be between 1 and 9"),
             ((1..=100).contains(&self.clients), "`clients` must be between 1 and 100"),
             (self.operations <= 100_000, "`operations` must not exceed 100,000"),
@@ -476,6 +491,8 @@ mod tests {
         assert!(error_after(|plan| plan.links.loss = f64::NAN).contains("loss"));
         assert!(error_after(|plan| plan.active = Duration::MAX).contains("active"));
         assert!(error_after(|plan| plan.limits.heartbeat = Duration::ZERO).contains("heartbeat"));
+        assert!(error_after(|plan| plan.after_healing.push(Fault::Recover)).contains("phase"));
+        assert!(error_after(|plan| plan.ending = Some(Fault::Blackout)).contains("phase"));
         let step = |fault| Step { at: Duration::ZERO, lasting: Duration::ZERO, fault };
         let mut plan = Plan::draw(1, &constraints);
         plan.steps.push(step(Fault::Loss(7.0)));

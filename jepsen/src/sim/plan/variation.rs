@@ -14,7 +14,7 @@
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
-use super::{Phase, Plan, PlanConstraints, Step, millis};
+use super::{Plan, PlanConstraints, Step, millis};
 
 /// The lowest seed that encodes a variation.
 const VARIATION_BASE: u64 = 9_000_000_000_000_000_000;
@@ -67,7 +67,8 @@ pub(super) fn apply(seed: u64, mut plan: Plan, constraints: &PlanConstraints) ->
 
 /// Inserts up to four faults close to existing ones, so that they overlap.
 fn mutate(plan: &mut Plan, rng: &mut SmallRng, constraints: &PlanConstraints) {
-    let kinds = constraints.kinds_in(&[Phase::Safety, Phase::Overlay, Phase::SafetyAndLiveness]);
+    let mut kinds = constraints.faults.clone();
+    kinds.retain(|kind| kind.phase(plan.mode).is_timed());
     for _ in 0..rng.random_range(1..=4) {
         let Some(kind) = kinds.choose(rng) else { return };
         let fault = kind.draw(rng, plan.nodes);

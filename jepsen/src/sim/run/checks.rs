@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sixbells::{Mode, StateMachine};
+use sixbells::StateMachine;
 
 use super::{RunRecord, phases::RunArtifacts};
 use crate::{
@@ -23,18 +23,14 @@ use crate::{
     },
 };
 
-/// Performs the checks that every run has. In eventual mode, the scenarios provide the others.
-pub(super) fn check_run<S: StateMachine>(
+/// Checks a run in strong mode. In eventual mode, a scenario does that.
+pub(super) fn check_strong_run<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     run_record: &RunRecord<S>,
     counts: &mut CheckCounts,
 ) -> Result<(), Failure> {
     let failed = |check| move |message| (check, message);
-    if plan.mode == Mode::Eventual {
-        return check_backups(plan, suite, run_record).map_err(failed("backup"));
-    }
-
     let RunRecord { entries, order, final_state, contexts, artifacts, .. } = run_record;
     check_replay(suite, entries, order, contexts, &final_state.replicas)
         .map_err(failed("invariant"))?;
@@ -50,7 +46,6 @@ pub(super) fn check_run<S: StateMachine>(
         counts.extend([("watch", watch_checks), ("leader task", leader_writes)]);
     }
 
-    check_backups(plan, suite, run_record).map_err(failed("backup"))?;
     // Only eventual mode relies on commutativity, but the same state machine may run in both modes.
     commutativity::check(entries, order, contexts).map_err(failed(COMMUTING))?;
 
@@ -64,7 +59,7 @@ pub(super) fn check_run<S: StateMachine>(
 const BACKUPS_MAX: usize = 3;
 
 /// Restores each of the newest backups into a new strong-mode cluster, and checks its state.
-fn check_backups<S: StateMachine>(
+pub(super) fn check_backups<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     run_record: &RunRecord<S>,

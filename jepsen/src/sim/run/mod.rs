@@ -110,12 +110,15 @@ pub fn run_and_check<S: StateMachine>(
     let mut check_counts = run_record.check_counts.clone();
 
     let check = || {
-        checks::check_run(plan, suite, &run_record, &mut check_counts)?;
+        if plan.mode == Mode::Strong {
+            checks::check_strong_run(plan, suite, &run_record, &mut check_counts)?;
+        }
         let RunRecord { entries, final_state, .. } = &run_record;
         let run = FinishedRun { plan, suite, entries, final_state };
         for scenario in scenarios {
             scenario.check(&run, &mut check_counts)?;
         }
+        checks::check_backups(plan, suite, &run_record).map_err(|message| ("backup", message))?;
         inspect(&run_record);
         Ok(())
     };

@@ -80,7 +80,7 @@ pub trait Scenario<S: StateMachine> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Checks a run that has passed all other checks.
+    /// Checks a run that has passed the usual checks.
     fn check(&self, _run: &FinishedRun<'_, S>, _counts: &mut CheckCounts) -> Result<(), Failure> {
         Ok(())
     }

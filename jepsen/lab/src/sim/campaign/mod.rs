@@ -89,11 +89,16 @@ impl Campaign {
     }
 
     /// Uses job queues with waiters as the workload.
-    pub(crate) fn with_waiters(self) -> Self {
-        Self { waiters: true, ..self.without_slow_openings() }
+    pub(crate) fn with_waiters(mut self) -> Self {
+        // A sweep requires these scenarios to fire, but only one of them can run beside the waiters.
+        self.scenarios.retain(|kind| {
+            !matches!(kind.selection(), Selection::Fault(_))
+                || *kind == ScenarioKind::OperatorActions
+        });
+        Self { waiters: true, ..self }
     }
 
-    /// Leaves out the scenarios that end before any worker waits, or any volume is lost.
+    /// Leaves out the scenarios that take long, and end before any volume is lost.
     pub(crate) fn without_slow_openings(mut self) -> Self {
         self.scenarios
             .retain(|kind| !matches!(kind, ScenarioKind::SlowMember | ScenarioKind::Overload));

@@ -52,7 +52,7 @@ impl Scenario<Workbench> for Converge {
         })
     }
 
-    /// All nodes must come up, converge and accept a write.
+    /// All nodes must come up, converge, accept a write and complete the plan's admin operations.
     fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
         Box::pin(async {
             let cluster = &run.cluster;
@@ -74,25 +74,25 @@ impl Scenario<Workbench> for Converge {
                 wait_for_write_via(&run.suite, &mut run.clients, &[node]).await?;
             }
             converged(cluster).await?;
+
+            for fault in &run.plan.after_healing {
+                eventually(&format!("{fault:?} has not completed"), async || {
+                    (nemesis::operate(cluster, fault).await == Attempt::Done).then_some(())
+                })
+                .await?;
+                world::reach(fault.kind().coverage_point());
+            }
             Ok(())
         })
     }
 }
 
-/// Runs the plan's admin operations, records the final order, and checks the run against it.
+/// Records the final order, and checks the run against it.
 pub(crate) struct Finalize;
 
 impl Scenario<Workbench> for Finalize {
     fn after_healing<'a>(&'a self, run: &'a mut Run<Workbench>) -> Steps<'a> {
         Box::pin(async {
-            for fault in &run.plan.after_healing {
-                eventually(&format!("{fault:?} has not completed"), async || {
-                    (nemesis::operate(&run.cluster, fault).await == Attempt::Done).then_some(())
-                })
-                .await?;
-                world::reach(fault.kind().coverage_point());
-            }
-
             (run.final_state.order, run.final_state.replicas) = converged(&run.cluster).await?;
             notices::collect_remaining(run).await
         })

@@ -37,7 +37,7 @@ pub(crate) struct OperatorActions(pub(crate) Vec<(OperatorAction, Pace)>);
 
 impl OperatorActions {
     fn insert_anywhere(&mut self, action: OperatorAction, rng: &mut SmallRng) {
-        self.0.insert(rng.random_range(0..self.0.len()), (action, Pace::Careful));
+        self.0.insert(rng.random_range(0..=self.0.len()), (action, Pace::Careful));
     }
 }
 
