@@ -1,11 +1,7 @@
-//! Client operations and invariants for testing a state machine.
+//! The operations that the clients of a simulation send.
 //!
-//! A [`Suite`] combines a [`Generator`] of operations with the invariants to check. It does not
-//! send the operations itself, so it works with both simulated and real clusters. Linearizability
-//! is always checked in strong mode and needs no invariant.
-//!
-//! A suite must take all randomness from the generator's `rng` argument, so that a seed reproduces
-//! the same operations.
+//! A [`Generator`] chooses the operations of one client. It must take all randomness from its `rng`
+//! argument, so that a seed reproduces the same operations.
 
 mod op;
 
@@ -40,11 +36,14 @@ impl<S: StateMachine, F: FnMut(&mut SmallRng) -> Op<S> + Send> Generator<S> for 
 }
 
 /// A factory that creates one generator per client.
+#[doc(hidden)]
 pub type MakeGenerator<S> = Arc<dyn Fn() -> Box<dyn Generator<S>> + Send + Sync>;
 /// A condition that must hold for the state machine after every command.
+#[doc(hidden)]
 pub type Invariant<S> = Arc<dyn Fn(&S) -> Result<(), String> + Send + Sync>;
 
-/// The client operations and invariants of a test.
+/// The client operations and invariants of a test, on a simulated or a real cluster.
+#[doc(hidden)]
 pub struct Suite<S: StateMachine> {
     /// Commands that run before the first fault, in order.
     pub setup: Vec<S::Command>,

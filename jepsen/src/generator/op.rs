@@ -1,7 +1,4 @@
 //! Client operations ([`Op`]) and their results ([`OpResult`]).
-//!
-//! These types carry no timing or client identity. The replay checker pairs an operation with its
-//! result in an [`Act`].
 
 use std::fmt;
 
@@ -45,6 +42,7 @@ impl<S: StateMachine> fmt::Debug for OpResult<S> {
     }
 }
 
+#[doc(hidden)]
 impl<S: StateMachine> From<Op<S>> for Act<S> {
     fn from(op: Op<S>) -> Self {
         match op {
@@ -59,6 +57,7 @@ impl<S: StateMachine> OpResult<S> {
     ///
     /// Returns `false` and leaves `act` unchanged if the kinds do not match, such as a query result
     /// for a write.
+    #[doc(hidden)]
     pub fn answers(self, act: &mut Act<S>) -> bool {
         match (act, self) {
             (Act::Write { response, .. }, OpResult::Response(result)) => *response = Some(result),

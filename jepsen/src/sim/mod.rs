@@ -75,7 +75,7 @@ pub(crate) use self::world::{
 };
 #[doc(inline)]
 pub use self::{
-    plan::fault::{Fault, Kind},
+    plan::fault::{Fault, FaultTarget, Kind, PartitionShape, Split},
     test::Test,
 };
 #[doc(inline)]

@@ -59,8 +59,8 @@
 //! - Raft's safety properties hold.
 //! - The cluster becomes available again after all faults have healed.
 //!
-//! Simulation does not exercise a real network, disk or operating system. `cargo jepsen run` tests
-//! sixbells on those.
+//! Simulation does not exercise a real network, disk or operating system. The sixbells project
+//! tests the library on those.
 //!
 //! # Writing a generator
 //!

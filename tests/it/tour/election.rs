@@ -6,7 +6,8 @@ use crate::support::{Cluster, eventually};
 
 #[tokio::test(start_paused = true)]
 async fn majority_elects_a_new_leader_and_the_old_one_follows() {
-    // Three nodes start and elect a leader, which commits a write: it adds 1 to counter 7.
+    // Three nodes start and elect a leader, which commits a write. The write adds 1 to counter 7,
+    // and returns the new value.
     let cluster = Cluster::start(3, Config::default()).await;
     let old = cluster.leader().await;
     assert_eq!(cluster.increment(old, 7, 1).await, Ok(1));

@@ -10,7 +10,8 @@ async fn write_that_is_retried_after_a_failover_is_applied_once() {
     let old = cluster.leader().await;
     let survivor = cluster.others(old)[0];
 
-    // Each deposit adds 10 to counter 7, and carries a key that identifies it.
+    // Each deposit adds 10 to counter 7, and carries a key that identifies it. The cluster also
+    // checks that a key is not reused for another command.
     let deposit = async |node: u64, key: &str| {
         cluster.node(node).handle().write_once_checked(key, Command::Add(7, 10)).await
     };

@@ -11,7 +11,8 @@ use crate::support::{EventualCluster, IDS};
 
 #[tokio::test(start_paused = true)]
 async fn double_spend_during_partition_revokes_one_payment() {
-    // Three nodes replicate an account that holds 100, and cannot be overdrawn.
+    // Three nodes replicate an account that holds 100, and cannot be overdrawn. A command is the
+    // amount to pay, and its response is the new balance.
     let cluster = EventualCluster::start(Config::default()).await;
     let final_before = cluster.final_count(1);
 
@@ -33,11 +34,12 @@ async fn double_spend_during_partition_revokes_one_payment() {
     let new_response = Err("insufficient funds".to_owned());
     assert_eq!(later.settled().await, Ok(Settled::Revoked(Some(new_response))));
 
-    // The application gets a notice, so that it can compensate for the revoked response.
+    // The application gets a notice, so that it can compensate for the revoked response. It reads
+    // the notices from the first one on.
     let notice = cluster.nodes[&3].revoked_answers(0).next().await.unwrap();
     assert_eq!((notice.command, notice.receipt), (90, later.id()));
 
-    // All nodes end with the same final state.
+    // All nodes end with the same final state. To get there, one had to apply a command again.
     cluster.assert_converges_to(20).await;
     assert!(IDS.into_iter().all(|id| cluster.final_count(id) > final_before));
     assert!(cluster.nodes.values().any(|node| node.status().revised > 0));

@@ -37,7 +37,8 @@ async fn lagging_follower_catches_up_from_snapshot_and_log() {
     assert!(traffic.requests(Kind::Snapshot).len() > chunks_before + 2);
     assert!(cluster.status(lagging).applied > cluster.status(lagging).snapshot);
 
-    // It counts toward the quorum again, and the installed snapshot survives a crash.
+    // It counts toward the quorum again, and the installed snapshot survives a crash. Counter 0
+    // was incremented twice before.
     cluster.crash(other).await;
     assert_eq!(cluster.increment(lagging, 0, 1).await, Ok(3));
     cluster.crash(lagging).await;

@@ -1,4 +1,4 @@
-//! A minimal SVG writer for the kit's charts. It escapes all text; CSS classes do the styling.
+//! A minimal SVG writer for the lab's charts. It escapes all text; CSS classes do the styling.
 
 use std::ops::Range;
 

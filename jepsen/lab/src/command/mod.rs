@@ -1,4 +1,4 @@
-//! The command-line interface of the test kit.
+//! The lab's command line.
 //!
 //! [`main`] parses the arguments, runs the subcommand and maps its result to an exit code: 0 valid,
 //! 1 invalid, 2 unknown, 254 bad arguments or input, 255 harness failure. Reports go to standard
@@ -29,7 +29,7 @@ mod node;
 mod run;
 mod sim;
 
-/// A Jepsen-style test kit. It injects faults, records histories and checks them.
+/// Tests sixbells itself. It injects faults, records histories and checks them.
 ///
 /// Exit codes: 0 valid, 1 invalid, 2 unknown, 254 bad arguments or input, 255 harness failure.
 #[derive(Debug, Parser)]

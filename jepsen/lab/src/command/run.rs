@@ -93,7 +93,7 @@ pub(crate) struct RunArgs {
     /// Directory for the results. Each run gets its own folder in it.
     #[arg(long, value_name = "DIR", default_value = "store")]
     store: PathBuf,
-    /// Test a rolling upgrade: start the nodes with this older build of the test kit, then restart
+    /// Test a rolling upgrade: start the nodes with this older build of the lab, then restart
     /// them with the current build one at a time, under load.
     #[arg(long, value_name = "PROGRAM")]
     upgrade_from: Option<PathBuf>,

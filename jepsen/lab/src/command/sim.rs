@@ -191,7 +191,7 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     if args.panics {
         campaign = campaign.with_panics();
     } else if args.replicas {
-        campaign = campaign.without_slow_openings();
+        campaign = campaign.without_slow_members();
     }
     if args.waiters {
         campaign = campaign.with_waiters();

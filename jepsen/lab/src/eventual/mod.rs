@@ -1,6 +1,6 @@
 //! History checkers for eventual consistency.
 //!
-//! The checkers take the clients' operations, as [`replay`](super::replay) does, and the final
+//! The checkers take the clients' operations, as [`replay`](sixbells_jepsen::internal::replay) does, and the final
 //! order of commands that the members agreed on. Two of them verify what eventual mode guarantees:
 //!
 //! - [`settled()`]: every acknowledged command appears in the final order exactly once.
@@ -19,7 +19,7 @@
 //! so those checkers only support the [`Workbench`](crate::machine::Workbench). See [`Visibility`].
 //!
 //! Histories from simulations and from real processes are checked alike. Convergence is checked in
-//! [`convergence`](super::convergence), because it needs the members' states rather than a
+//! [`convergence`](crate::processes::convergence), because it needs the members' states rather than a
 //! history.
 
 pub(crate) mod analysis;

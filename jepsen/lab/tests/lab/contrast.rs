@@ -19,7 +19,7 @@ fn setting(workload: Workload, seed: u64, seconds: u64) -> Setting {
     Setting { workload, seed, nodes: 3, faults, active }
 }
 
-/// Runs the kit in `dir`, checks its exit code, and returns its standard output.
+/// Runs the lab in `dir`, checks its exit code, and returns its standard output.
 fn jepsen(dir: &Path, arguments: &str, exit: i32) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sixbells-lab"))
         .args(arguments.split_whitespace())

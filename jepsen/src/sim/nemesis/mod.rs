@@ -81,7 +81,7 @@ pub async fn run<S: StateMachine>(
 pub fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
     buggify::disable_all();
     cluster.network.heal();
-    cluster.network.hasten();
+    cluster.network.reset_all_latencies();
     cluster.network.set_links(links.clone());
     for node in cluster.all() {
         world::resume(node);
@@ -355,7 +355,7 @@ async fn inject_slow_links<S: StateMachine>(
         cluster.network.slow(*from, *to, delay / 2..delay);
     }
     SimRuntime::sleep(duration).await;
-    cluster.network.quicken(&links);
+    cluster.network.reset_latency(&links);
 }
 
 async fn inject_connection_resets<S: StateMachine>(

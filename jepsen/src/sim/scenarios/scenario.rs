@@ -22,7 +22,8 @@ use crate::{
     },
 };
 
-/// The steps of a scenario in one phase of a run. An error describes the check that failed.
+/// The steps of a scenario in one phase of a run. An error describes the check that failed, and is
+/// reported as a `liveness` violation.
 pub type Steps<'a> = LocalBoxFuture<'a, Result<(), String>>;
 
 /// The name of a check that failed, and a description of the violation.
@@ -33,8 +34,8 @@ pub type CheckCounts = Vec<(&'static str, u64)>;
 
 /// A procedure, workload or check that a run performs in addition to its [`Plan`].
 ///
-/// The methods from [`configure`](Self::configure) on are in the order in which a run calls them.
-/// It calls each on all of its scenarios before it goes on to the next.
+/// A run calls [`configure`](Self::configure) and the methods below it in that order, each on all of
+/// its scenarios before the next.
 pub trait Scenario<S: StateMachine> {
     /// Generates the scenario with random parameters, and adjusts `plan` to it. Returns `None` if
     /// it does not suit the plan, or is never drawn at random.

@@ -167,7 +167,7 @@ impl Cluster {
         Self::start_from(current_executable()?, plan, timeouts, folder).await
     }
 
-    /// Like [`start_with`](Self::start_with), but runs `program`, another build of the test kit.
+    /// Like [`start_with`](Self::start_with), but runs `program`, another build of the lab.
     /// Use [`upgrade`](Self::upgrade) to move a node to the current build.
     ///
     /// # Errors

@@ -54,6 +54,6 @@ fn role_name(role: Role) -> &'static str {
         Role::Candidate => "candidate",
         Role::Learner => "learner",
         Role::Stopped => "stopped",
-        _ => "of a role that this kit does not know",
+        _ => "of a role that this build does not know",
     }
 }

@@ -104,6 +104,7 @@ fn step(at: u64, duration: u64, fault: Fault) -> Step {
     Step { at, lasting: duration, fault }
 }
 
+// The header of `library.rs` explains the columns.
 bugs! { SIMULATOR_BUGS Strong:
     "unsynced-log" Bug::Log(LogBug::UnsyncedLog), 20, &[3], CRASHES, slow_fsyncs,
         "log entries are acknowledged before fsync";

@@ -29,7 +29,7 @@ impl AnyKind {
     }
 
     fn from_scenario(kind: ScenarioKind) -> Option<Self> {
-        matches!(kind.selection(), Selection::Fault(_)).then_some(Self::Scenario(kind))
+        matches!(kind.selection(), Selection::Requestable(_)).then_some(Self::Scenario(kind))
     }
 
     /// Returns all names, separated by commas.

@@ -59,7 +59,7 @@ impl Campaign {
     pub fn new(mode: Mode) -> Self {
         let mut scenarios = ScenarioKind::ALL.to_vec();
         scenarios.retain(|kind| {
-            kind.supports(mode) && !matches!(kind.selection(), Selection::Optional(_))
+            kind.supports(mode) && !matches!(kind.selection(), Selection::OnlyIfAdded(_))
         });
         Self {
             constraints: PlanConstraints::of(mode),
@@ -92,14 +92,14 @@ impl Campaign {
     pub(crate) fn with_waiters(mut self) -> Self {
         // A sweep requires these scenarios to fire, but only one of them can run beside the waiters.
         self.scenarios.retain(|kind| {
-            !matches!(kind.selection(), Selection::Fault(_))
+            !matches!(kind.selection(), Selection::Requestable(_))
                 || *kind == ScenarioKind::OperatorActions
         });
         Self { waiters: true, ..self }
     }
 
     /// Leaves out the scenarios that take long, and end before any volume is lost.
-    pub(crate) fn without_slow_openings(mut self) -> Self {
+    pub(crate) fn without_slow_members(mut self) -> Self {
         self.scenarios
             .retain(|kind| !matches!(kind, ScenarioKind::SlowMember | ScenarioKind::Overload));
         self
@@ -110,7 +110,7 @@ impl Campaign {
         self.constraints.faults.retain(|kind| requested.contains(&AnyKind::Fault(*kind)));
         self.constraints.uses_all_faults = true;
         self.scenarios.retain(|kind| {
-            matches!(kind.selection(), Selection::Optional(_))
+            matches!(kind.selection(), Selection::OnlyIfAdded(_))
                 || requested.contains(&AnyKind::Scenario(*kind))
         });
         self
@@ -170,10 +170,10 @@ impl Campaign {
         }
         for kind in ScenarioKind::ALL.iter().filter(|kind| self.scenarios.contains(kind)) {
             let share = match kind.selection() {
-                Selection::Fault(_) if uses_all_faults => 1.0,
-                Selection::Fault(share) | Selection::Mixed(share) | Selection::Optional(share) => {
-                    share
-                }
+                Selection::Requestable(_) if uses_all_faults => 1.0,
+                Selection::Requestable(share)
+                | Selection::Random(share)
+                | Selection::OnlyIfAdded(share) => share,
             };
             if rng.random_bool(share) {
                 case.add(*kind);
@@ -263,12 +263,13 @@ mod tests {
     #[test]
     fn every_scenario_is_drawn_by_some_campaign() {
         let strong = Campaign::new(Mode::Strong);
-        let campaigns = [
-            strong.clone().with_replicas().with_panics(),
-            Campaign { bug: BugSpec::named("truncate-before-snapshot"), ..strong.clone() },
-            Campaign::new(Mode::Eventual),
-            strong,
-        ];
+        let mut campaigns =
+            vec![strong.clone().with_replicas().with_panics(), Campaign::new(Mode::Eventual)];
+        campaigns.extend(
+            crate::sim::bug::catalogue().map(|bug| Campaign { bug: Some(bug), ..strong.clone() }),
+        );
+        campaigns.push(strong);
+
         let drawn = campaigns.iter().flat_map(|it| (0..100).flat_map(|seed| kinds(it, seed)));
         assert_eq!(Vec::from_iter(std::collections::BTreeSet::from_iter(drawn)), ScenarioKind::ALL);
     }

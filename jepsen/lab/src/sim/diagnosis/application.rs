@@ -1,6 +1,4 @@
 //! Diagnosis cases caused by the application: a slow `tick`, and incompatible versions.
-//!
-//! Neither uses the library's injected bugs, so both work without the `plant` feature.
 
 use std::time::Duration;
 

@@ -33,7 +33,7 @@ use crate::{
 /// The duration of each `apply` call, on every member.
 const APPLY_COST: Duration = Duration::from_millis(200);
 
-/// One write of each of these takes three times a client's deadline to apply.
+/// The number of writers. Applying one write from each takes three times a client's deadline.
 const WRITERS: u32 = 60;
 
 /// The time between the starts of two writers, and between two writes of one.

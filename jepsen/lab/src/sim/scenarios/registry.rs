@@ -11,7 +11,7 @@ use sixbells::{
 };
 use sixbells_jepsen::internal::{plan::Plan, scenarios::Scenario};
 
-use self::Selection::{Fault, Mixed, Optional};
+use self::Selection::{OnlyIfAdded, Random, Requestable};
 use super::{
     callers::habits::Habits,
     clock_skew::WrongStart,
@@ -38,12 +38,12 @@ use crate::machine::{Workbench, jobs::Jobs};
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Selection {
     /// Those without `--nemesis`.
-    Mixed(f64),
-    /// Like `Mixed`, but `--nemesis` can also request it for every plan. It must hit its
+    Random(f64),
+    /// Like `Random`, but `--nemesis` can also request it for every plan. It must hit its
     /// [coverage point](ScenarioKind::coverage_point), or a sweep reports a gap.
-    Fault(f64),
+    Requestable(f64),
     /// Only those that an option or an injected bug adds it to.
-    Optional(f64),
+    OnlyIfAdded(f64),
 }
 
 macro_rules! scenarios {
@@ -106,30 +106,30 @@ macro_rules! scenarios {
 // Each row has the type, its name, its modes, and which campaigns have it.
 scenarios! {
     // This comes first, because it decides whether the cluster starts on the old version.
-    OperatorActions "orders", [Strong], Fault(1.0);
+    OperatorActions "orders", [Strong], Requestable(1.0);
 
-    Join "join", [Strong], Mixed(0.33);
-    Habits "habits", [Strong, Eventual], Mixed(1.0);
-    KeyReplays "key-replays", [Strong], Mixed(0.25);
-    DiskFaults "disk-faults", [Strong, Eventual], Mixed(0.25);
-    TriggeredFault "triggered-fault", [Strong], Optional(1.0);
-    Panics "panics", [Strong], Optional(1.0);
-    PausedTimers "paused-timers", [Strong], Optional(1.0);
+    Join "join", [Strong], Random(0.33);
+    Habits "habits", [Strong, Eventual], Random(1.0);
+    KeyReplays "key-replays", [Strong], Random(0.25);
+    DiskFaults "disk-faults", [Strong, Eventual], Random(0.25);
+    TriggeredFault "triggered-fault", [Strong], OnlyIfAdded(1.0);
+    Panics "panics", [Strong], OnlyIfAdded(1.0);
+    PausedTimers "paused-timers", [Strong], OnlyIfAdded(1.0);
 
     // These run before the faults. They are rarer, because each doubles the length of a run.
-    FrequentRestarts "frequent-restarts", [Strong], Optional(0.125);
-    SlowMember "slow-member", [Strong], Fault(0.15);
-    Overload "overload", [Strong], Fault(0.1);
-    LargeValues "large-values", [Eventual], Mixed(0.2);
-    PartialNetwork "partial-network", [Eventual], Mixed(0.25);
+    FrequentRestarts "frequent-restarts", [Strong], OnlyIfAdded(0.125);
+    SlowMember "slow-member", [Strong], Requestable(0.15);
+    Overload "overload", [Strong], Requestable(0.1);
+    LargeValues "large-values", [Eventual], Random(0.2);
+    PartialNetwork "partial-network", [Eventual], Random(0.25);
 
-    Volumes "volumes", [Strong], Optional(1.0);
-    OlderDisk "older-disk", [Eventual], Fault(0.3);
-    CopiedDisk "copied-disk", [Eventual], Fault(0.3);
-    ReturningDisk "returning-disk", [Eventual], Fault(0.3);
-    RemoveBoth "remove-both", [Eventual], Fault(0.3);
-    WrongStart "wrong-start", [Eventual], Fault(0.3);
-    Decommission "decommission", [Eventual], Fault(0.3);
+    Volumes "volumes", [Strong], OnlyIfAdded(1.0);
+    OlderDisk "older-disk", [Eventual], Requestable(0.3);
+    CopiedDisk "copied-disk", [Eventual], Requestable(0.3);
+    ReturningDisk "returning-disk", [Eventual], Requestable(0.3);
+    RemoveBoth "remove-both", [Eventual], Requestable(0.3);
+    WrongStart "wrong-start", [Eventual], Requestable(0.3);
+    Decommission "decommission", [Eventual], Requestable(0.3);
 }
 
 impl AnyScenario {

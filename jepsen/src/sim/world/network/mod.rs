@@ -269,12 +269,12 @@ impl SimNetwork {
     }
 
     /// Restores the baseline latency of `links`.
-    pub fn quicken(&self, links: &[Link]) {
+    pub fn reset_latency(&self, links: &[Link]) {
         self.lock().conditions.slow.retain(|link, _| !links.contains(link));
     }
 
     /// Restores the baseline latency of all links.
-    pub fn hasten(&self) {
+    pub fn reset_all_latencies(&self) {
         self.lock().conditions.slow.clear();
     }
 

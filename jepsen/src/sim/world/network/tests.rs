@@ -412,7 +412,7 @@ fn reset_fails_only_calls_in_flight() {
         assert_eq!(reason(result), "lost: the connection broke");
         assert_eq!(world::now(), Duration::from_millis(50), "the call fails immediately");
         assert_eq!((fixture.count(MessageFault::Reset), fixture.count(MessageFault::Slow)), (1, 1));
-        fixture.network.hasten();
+        fixture.network.reset_all_latencies();
         fixture.call(Lane::Log, "b").await.unwrap();
         assert_eq!(fixture.started(), ["a", "b"], "the reset request still arrives in order");
     });
