@@ -168,9 +168,9 @@ impl Why {
     }
 
     /// Adds a finding for each item of the production checklist that the members can see, and that
-    /// is not met or is unknown. This is `sixbells why --production`. See [`docs/deploy.md`].
+    /// is not met or is unknown. This is `sixbells why --production`. See [`docs/runbook.md`].
     ///
-    /// [`docs/deploy.md`]: https://docs.rs/crate/sixbells/latest/source/docs/deploy.md
+    /// [`docs/runbook.md`]: https://docs.rs/crate/sixbells/latest/source/docs/runbook.md
     pub fn with_production_checks(mut self) -> Self {
         self.findings.retain(|finding| finding.cause != Cause::ProductionChecklist);
         self.findings.extend(production::check(&self));

@@ -1,4 +1,4 @@
-//! Checks the items of the production checklist in `docs/deploy.md` that the members can see.
+//! Checks the items of the production checklist in `docs/runbook.md` that the members can see.
 //!
 //! A member that does not report an item is named as unknown, so that it never looks fine.
 

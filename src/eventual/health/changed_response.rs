@@ -31,7 +31,7 @@ pub(super) fn report<R: Runtime>(
     );
     let remedy = format!(
         "If `apply` has changed, gate the new behaviour on `at.release()`, and raise `RELEASE` \
-         above {}; see docs/upgrades.md",
+         above {}; see docs/runbook.md#changed-response",
         applier.effective_app_version()
     );
     if (machine.response_schema)().may_be_unordered() {

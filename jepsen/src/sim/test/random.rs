@@ -112,7 +112,7 @@ impl<S: StateMachine> Test<S> {
     /// [`setup`](Self::setup), [`arguments`](Self::arguments), [`exclude`](Self::exclude) and
     /// [`without_extremes`](Self::without_extremes) affect only what is recorded. Invariants,
     /// queries and responses are not checked. A pass is not proof, because no sequence may reach
-    /// the changed rule. [`docs/upgrades.md`] lists what the check misses.
+    /// the changed rule. [`docs/reference.md`] lists what the check misses.
     ///
     /// # Panics
     ///
@@ -124,7 +124,7 @@ impl<S: StateMachine> Test<S> {
     /// variable `CI` is set, it writes only inside a directory from `tempfile::tempdir`, so that a
     /// retry of the test fails too.
     ///
-    /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
+    /// [`docs/reference.md`]: https://docs.rs/crate/sixbells/latest/source/docs/reference.md
     #[doc(alias("golden test", "snapshot test", "guard", "schema evolution"))]
     #[track_caller]
     pub fn check_rules(mut self, folder: impl AsRef<Path>) {

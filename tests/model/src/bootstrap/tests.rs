@@ -45,7 +45,7 @@ fn rules_are_safe() {
 }
 
 #[test]
-fn rules_of_5e3c65df_violate_every_property() {
+fn rules_without_the_safeguards_violate_every_property() {
     let removed = [
         Guard::NewIdPerAttempt,
         Guard::OneCommitment,

@@ -1,6 +1,6 @@
 //! Eventual-mode scenario: wall-clock skew on a partitioned node.
 //!
-//! Starting from a converged cluster, it checks two guarantees from `docs/eventual.md`:
+//! Starting from a converged cluster, it checks two guarantees from `src/eventual_mode.rs`:
 //!
 //! - A clock that is behind does not order a later write before an earlier one.
 //! - After a node has started with its clock far ahead, commands get correct timestamps again.

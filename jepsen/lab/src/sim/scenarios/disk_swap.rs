@@ -2,7 +2,7 @@
 //!
 //! Starting from a converged cluster, the operator rolls a disk back to an older copy, starts a
 //! clone on another host, or starts a member on an empty disk. Each scenario checks that
-//! the nodes react as `docs/eventual.md` describes.
+//! the nodes react as `docs/eventual-internals.md` describes.
 //!
 //! No scenario loses writes: whatever an isolated node accepts on such a disk eventually reaches
 //! its peers. The checks at the end of the run verify that.
