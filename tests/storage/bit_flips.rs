@@ -125,6 +125,7 @@ fn bit_flip_in_sled_is_detected_or_harmless() {
 /// If a power failure left a stale watermark, a lost tail cannot be detected. The log must still
 /// either fail to open or be a prefix of the writes, without gaps or stale entries.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn bit_flip_in_sled_with_stale_watermark_loads_as_prefix() {
     let mut rng = seeded_rng("bit_flip_in_sled_with_stale_watermark", 25);
     let dir = tempfile::tempdir().unwrap();

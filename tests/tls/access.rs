@@ -150,6 +150,7 @@ async fn replica_heals_with_the_secret() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn replica_heals_with_the_certificate_of_its_position() {
     let dir = TempDir::new().unwrap();
     let credentials = ["node-1.sixbells", "node-2.sixbells", "node-3.sixbells", "shop.example"]
@@ -162,6 +163,7 @@ async fn replica_heals_with_the_certificate_of_its_position() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn new_position_needs_a_grant_or_an_operator() {
     for restrict in [|tls: Tls| tls.grant_others(Rights::Write), Tls::only_granted] {
         let dir = TempDir::new().unwrap();

@@ -31,6 +31,7 @@ fn write_secrets(file: &Path, secrets: &[&Secret]) {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn members_report_a_missed_step_until_it_is_repeated() {
     let (old, new) = (Secret::generate(), Secret::generate());
     let mut cluster = TcpCluster::<Ledger>::new(3);
@@ -135,6 +136,7 @@ async fn node_rejects_a_bad_renewal_although_a_client_has_a_clone_of_its_setting
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn secret_appended_to_an_unterminated_line_is_rejected() {
     let (old, new) = (Secret::generate(), Secret::generate());
     let mut cluster = TcpCluster::<Ledger>::new(1);

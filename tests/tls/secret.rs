@@ -164,6 +164,7 @@ async fn eventual_replicas_require_secret() {
 /// Follows the `certificates` section of the runbook: `why` reports the file until it is fixed, and
 /// the cluster keeps serving in the meantime.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn truncated_secret_file_is_reported_until_fixed() {
     let (dir, secret) = (TempDir::new().unwrap(), Secret::generate());
     let (file, secret) = (dir.path().join("secret"), secret.to_text());
@@ -229,6 +230,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
 
 /// A TLS mismatch must not be diagnosed as a hung node, because a restart would not fix it.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn tls_mismatch_is_reported_on_both_sides() {
     let secret = Secret::generate();
     let mut cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;

@@ -12,6 +12,7 @@ fn hook(cluster: &Cluster, id: u64) -> Child {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn waits_until_the_missing_member_returns_or_the_time_is_up() {
     let mut cluster = Cluster::start(3).await;
     cluster.stop(1, 2).await;
@@ -47,6 +48,7 @@ async fn does_not_wait_with_two_voters() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn waits_during_the_election_that_follows_a_crash() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.nodes[&1].status().leader.unwrap();

@@ -63,6 +63,7 @@ async fn start_cluster(size: usize, config: Config) -> TcpCluster<Talker> {
 /// An oversized command, response or query result must fail at once instead of being retried until
 /// the deadline. If only the response is too large, the error says that the command was applied.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run by .ci/run"]
 async fn oversized_messages_fail_without_retries() {
     let cluster = start_cluster(3, real_time::stable_leader_config()).await;
     let leader = cluster.leader().await;
@@ -109,6 +110,7 @@ async fn throttling_proxy(listener: TcpListener, node: &str) {
 /// The reply to a liveness probe queues behind a large response on a slow link. The client must not
 /// conclude that the node is unresponsive and repeat the request.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn node_sending_large_response_is_not_considered_unresponsive() {
     const LONG: usize = 320 << 10;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

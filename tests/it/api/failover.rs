@@ -265,6 +265,7 @@ async fn cancelled_first_call_gets_past_a_silent_address() {
 
 /// Each call comes after the verdict on the leader has expired.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn infrequent_cancelled_calls_leave_a_silent_node() {
     let (cluster, nodes) = start_cluster().await;
     let client = connect(&cluster, &nodes, &Traffic::default());
@@ -279,6 +280,7 @@ async fn infrequent_cancelled_calls_leave_a_silent_node() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn handle_watch_and_feed_fail_without_a_quorum() {
     for patience in PATIENCES {
         let (cluster, nodes) = start_cluster().await;
@@ -312,6 +314,7 @@ async fn handle_watch_and_feed_fail_without_a_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn writes_are_forwarded_only_while_the_leader_is_unreachable() {
     let (cluster, nodes) = start_cluster().await;
     let traffic = Traffic::default();

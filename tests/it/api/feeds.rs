@@ -128,6 +128,7 @@ async fn feed_waits_for_a_briefly_unreachable_node() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn feed_gives_up_on_a_dead_node_and_says_where_to_resume() {
     let cluster = start_with_change_on_isolated_node().await;
     let desk = DeskHandle::from(cluster.client());
@@ -196,6 +197,7 @@ async fn feed_retains_a_burst_of_large_commands() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn watch_ignores_eq_and_the_order_of_hash_sets() {
     let (_cluster, desk) = start().await;
     let mut jobs = desk.next_job().watch();

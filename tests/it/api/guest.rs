@@ -131,6 +131,7 @@ async fn neglected_write_does_not_block_those_that_wait_for_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn neglected_operations_hold_up_no_other() {
     let cluster = Cluster::start(3, Config::default()).await;
     cluster.network.delay(Duration::from_millis(1));

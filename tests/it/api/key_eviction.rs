@@ -70,6 +70,7 @@ async fn member_with_longer_responses_evicts_the_same_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn large_responses_displace_many_small_ones() {
     let mut hosts = hosts();
     let nodes: [Node<Till<0>>; 3] =

@@ -201,6 +201,7 @@ async fn leader_task_ends_before_removal_of_its_node_is_committed() {
 /// A restarted follower has forgotten the lease that it granted. If it voted at once, the new
 /// leader's task could overlap the old leader's.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn restarted_follower_honors_leader_lease() {
     let election_timeout = Duration::from_millis(600)..Duration::from_millis(1_500);
     for seconds in 4..10 {

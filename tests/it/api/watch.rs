@@ -92,6 +92,7 @@ async fn watch_survives_failover_and_never_goes_backwards() {
 
 /// The first node in the list is unresponsive. Going back to it for every poll would delay events.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn watch_sticks_to_responsive_node() {
     let cluster = Cluster::start(3, Config::default()).await;
     cluster.leader().await;

@@ -59,6 +59,7 @@ async fn elect_slow_node(cluster: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn transfer_to_member_with_backlog_is_rejected() {
     let cluster = start_with_backlog().await;
     let error = cluster.node(1).transfer_leadership(3).await.unwrap_err();
@@ -127,6 +128,7 @@ async fn command_that_is_slow_everywhere_causes_no_transfer_or_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn member_that_falls_further_behind_stays_unready() {
     let cluster = start().await;
     set_cost(3, Duration::from_secs(2));
@@ -138,6 +140,7 @@ async fn member_that_falls_further_behind_stays_unready() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn status_and_diagnosis_name_the_slow_member() {
     let cluster = start_with_backlog().await;
     let status = cluster.status(1);
@@ -153,6 +156,7 @@ async fn status_and_diagnosis_name_the_slow_member() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn long_replay_is_not_diagnosed_as_a_hang() {
     let mut cluster = start_with_backlog().await;
     cluster.crash(3).await;
@@ -220,6 +224,7 @@ async fn slow_read_on_a_follower_runs_once() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn hung_query_holds_up_neither_the_leadership_nor_other_reads() {
     let cluster = start().await;
     set_query_cost_hook(Some(|node| if node == 1 { Duration::MAX } else { Duration::ZERO }));

@@ -60,6 +60,7 @@ async fn read_does_not_wait_for_follower_fsync() {
 
 /// Slow fsyncs, including those for log purges, must not make the leader lose its quorum.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn slow_fsyncs_on_all_members_cause_no_election() {
     let purging = Config { snapshot_entries: 5, log_keep_entries: 2, ..Config::default() };
     let (cluster, leader) = start_warm_cluster(purging).await;
@@ -114,6 +115,7 @@ async fn removal_is_rejected_if_quorum_needs_stalled_member() {
 
 /// An election must complete even if persisting a vote takes longer than the election timeout.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn leader_is_elected_when_fsync_exceeds_election_timeout() {
     for (slow, crashes) in [(2, true), (1, true), (3, false)] {
         let (mut cluster, leader) = start_warm_cluster(Config::default()).await;

@@ -97,6 +97,7 @@ async fn largest_command_crosses_slow_link() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn slow_link_is_reported_until_member_catches_up() {
     let scenario = Scenario::behind_slow_link(32, 40, 10_000).await;
     let text = format!("to node {} is slow", scenario.slow);
@@ -106,6 +107,7 @@ async fn slow_link_is_reported_until_member_catches_up() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn fixed_batch_size_never_crosses_slow_link() {
     inject_bug(Some(Bug::FixedAppendSize));
     let scenario = Scenario::behind_slow_link(256, 10, 100_000).await;
@@ -171,6 +173,7 @@ impl Scenario {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn slow_apply_does_not_cause_unbounded_log_growth() {
     let scenario = Scenario::with_slow_apply(260).await;
     let Scenario { cluster, leader, slow, .. } = &scenario;
@@ -204,6 +207,7 @@ async fn paused_voter_helps_elect_new_leader() {
 /// The leader has compacted the entries that the voter is missing. Writes must not wait the 30 s
 /// that the voter would need to apply its backlog before it installs the snapshot.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn snapshot_replaces_backlog_when_quorum_needs_voter() {
     let Scenario { mut cluster, leader, healthy, slow, .. } = Scenario::with_slow_apply(260).await;
     cluster.crash(healthy).await;

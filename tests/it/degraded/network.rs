@@ -14,6 +14,7 @@ type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 /// A 150 ms round trip exceeds the heartbeat interval. If a heartbeat timed out when the next one
 /// is due, the lease would never be renewed and the cluster would stay unavailable.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn cluster_serves_when_round_trip_exceeds_heartbeat_interval() {
     let cluster = Cluster::start(3, Config::default()).await;
     cluster.network.delay(Duration::from_millis(75));
@@ -34,6 +35,7 @@ async fn cluster_serves_when_round_trip_exceeds_heartbeat_interval() {
 /// With high latency, both survivors often campaign before receiving each other's vote request. The
 /// tie must be broken quickly.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn high_latency_does_not_cause_repeated_split_votes() {
     for _ in 0..8 {
         let mut cluster = Cluster::start(3, Config::default()).await;

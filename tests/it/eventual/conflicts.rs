@@ -63,6 +63,7 @@ async fn consume(node: &EventualNode<Revisions>, mut number: u64) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
     let config = Config { snapshot_bytes: MIB as u64, ..Config::default() };
     let mut cluster = EventualCluster::<Revisions>::on(Hosts::new(3, config));

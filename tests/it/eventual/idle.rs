@@ -39,6 +39,7 @@ async fn restart_all(cluster: &mut EventualCluster) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn log_without_operations_is_purged_without_a_snapshot() {
     let mut cluster = EventualCluster::start(config()).await;
 

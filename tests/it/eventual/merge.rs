@@ -142,6 +142,7 @@ async fn backlog_that_exceeds_the_stage_is_merged_in_parts() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn writes_of_a_sender_that_falls_silent_are_merged() {
     let cluster = partitioned_cluster(Config::default(), BACKLOG).await;
     let before = operation_count(&cluster, 2);
@@ -156,6 +157,7 @@ async fn writes_of_a_sender_that_falls_silent_are_merged() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn staged_writes_are_sent_again_after_the_receiver_crashes() {
     let mut cluster = partitioned_cluster(Config::default(), BACKLOG).await;
     let total = operation_count(&cluster, 1) + BACKLOG;
@@ -171,6 +173,7 @@ async fn staged_writes_are_sent_again_after_the_receiver_crashes() {
 
 /// The other members finalize without a removed member's writes, so those must never be merged.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn staged_writes_of_a_removed_member_are_dropped() {
     let config = Config { append_timeout: Duration::from_secs(5), ..Config::default() };
     let mut cluster = partitioned_cluster(config, BACKLOG).await;

@@ -50,6 +50,7 @@ async fn count_copies(cluster: &EventualCluster) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn healthy_cluster_sends_each_operation_once_to_each_peer() {
     let cluster = EventualCluster::start_paused().await;
     assert_eq!(count_copies(&cluster).await, [2; 150]);
@@ -256,6 +257,7 @@ async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
 
 /// Each spoke must learn that the other is leaving, or both would rely on the other's copy.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn members_that_drain_behind_a_relay_do_not_rely_on_each_other() {
     let cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;

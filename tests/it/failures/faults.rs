@@ -12,6 +12,7 @@ use crate::support::{Cluster, Command, eventually, sleep_secs};
 /// command is skipped or a fix is deployed. The last node may never learn of the commit, but it has
 /// no quorum.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn state_machine_panic_stops_every_leader() {
     let mut cluster = Cluster::start_without_trials(3, Config::default()).await;
     let leader = cluster.leader().await;

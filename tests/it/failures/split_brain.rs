@@ -371,6 +371,7 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
 
 /// After a restart, the real cluster may take seconds to connect to the wiped founder again.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn wiped_seed_node_restarts_fenced_until_contact_has_ceased() {
     let mut deployment = grow_cluster().await;
     deployment.wipe("n1").await;
@@ -418,6 +419,7 @@ async fn released_fence_marker_is_honoured_unless_corrupt() {
 
 /// The founder's code still calls `restore`, so it restores the backup when it loses its disk.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn restored_single_node_is_fenced_until_the_old_cluster_stops() {
     let mut deployment = grow_cluster().await;
     let dir = tempfile::tempdir().unwrap();
@@ -491,6 +493,7 @@ async fn why_reports_address_change_when_all_members_moved() {
 
 /// RPCs from different peers must not toggle the warning, which would flood the log.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn wiped_member_warning_does_not_flap() {
     let mut deployment = Deployment::start_cluster().await;
 

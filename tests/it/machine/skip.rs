@@ -404,6 +404,7 @@ async fn skips_of_every_release_are_readable() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn following_the_advice_skips_despite_an_apply_backlog() {
     let mut cluster = Cluster::with_one_item().await;
     set_apply_cost_hook(Some(|node| Duration::from_secs(u64::from(node == 3))));

@@ -195,6 +195,7 @@ async fn check_shared_state(mode: Mode, snapshot_entries: u64, setup: Command, r
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn shared_state_applies_each_command_once_in_strong_mode() {
     check_shared_state(Mode::Strong, 7, Command::Tag(0), 0).await;
 }
@@ -233,6 +234,7 @@ async fn large_shared_state_can_skip_a_command() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn hash_sets_in_fields_and_rows_do_not_diverge() {
     for mode in MODES {
         let mut fixture = Fixture::start(mode, 3, 25).await;

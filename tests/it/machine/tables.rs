@@ -266,6 +266,7 @@ async fn lagging_member_receives_tables_in_snapshot() {
 /// Opens the table fixtures of released builds. With `SIXBELLS_KEEP` set, also saves a fixture for
 /// this build, as described in `tests/compat/released.rs`.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run by .ci/run"]
 async fn tables_of_every_release_are_readable() {
     const FIXTURE: &str = "tables.tar.gz";
     let dir = tempfile::tempdir().unwrap();

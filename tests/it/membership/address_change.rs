@@ -149,6 +149,7 @@ async fn removal_claim_from_another_cluster_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn moved_member_finds_a_leader_that_is_not_in_its_log() {
     let mut deployment = Deployment::start_cluster().await;
     deployment.nodes["n1"].transfer_leadership(1).await.unwrap();

@@ -97,6 +97,7 @@ async fn partial_membership_change_reports_unknown_outcome() {
 
 /// An interrupted addition leaves the node a learner, and the operator must be told how to finish.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn learner_awaiting_promotion_is_reported() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;

@@ -147,6 +147,7 @@ async fn init_can_be_repeated_after_a_founder_has_restarted() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn leftover_permit_is_void_for_another_disk() {
     let mut cluster = start_with_failed_init().await;
     cluster.crash(1).await;

@@ -58,6 +58,7 @@ async fn assert_joins(cluster: &Cluster, node: &Node<Ledger>, addr: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn join_resumes_at_a_new_address() {
     for size in [1, 3] {
         for steps in [0, 2, 4] {

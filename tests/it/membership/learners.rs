@@ -119,6 +119,7 @@ async fn conflicting_leader_preferences_cause_no_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn why_reports_removed_preferred_leader() {
     let cluster = start_preferring([2, 2, 2]).await;
     sleep_secs(30).await;
@@ -131,6 +132,7 @@ async fn why_reports_removed_preferred_leader() {
 
 /// Deliberate transfers raise the term, but are not a sign of instability.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn transfers_are_not_reported_as_election_storm() {
     let cluster = Cluster::start(3, Config::default()).await;
     for _ in 0..6 {

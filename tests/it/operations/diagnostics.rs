@@ -82,6 +82,7 @@ async fn stalled_disk_fails_health_checks_in_eventual_mode() {
 /// If the leader's snapshot is corrupt, `why` must blame the leader's disk, and the follower that
 /// needs the snapshot must not report ready before it has caught up.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn leader_reports_and_rebuilds_corrupt_snapshot() {
     let mut cluster = Cluster::start(3, small_log_config()).await;
     let leader = cluster.leader().await;

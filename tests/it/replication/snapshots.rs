@@ -95,6 +95,7 @@ async fn large_state_waits_for_three_times_as_many_entries() {
 
 /// With large entries, `log_keep_entries` alone could retain gigabytes for every restart to read.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn retained_log_is_limited_by_bytes() {
     let config = Config { log_keep_entries: 10_000, log_keep_bytes: 2_000, ..small_log_config() };
     let mut cluster = Cluster::start(3, config).await;

@@ -372,6 +372,7 @@ fn weak_level_edge_cases() {
 
 /// Thousands of permitted write skews must not exhaust the search limit and hide a read skew.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn write_skews_do_not_hide_read_skew() {
     let mut lines = String::new();
     for index in 0..5_000 {
@@ -526,6 +527,7 @@ fn parallel_snapshot_isolation_agrees_with_brute_force() {
 
 /// A valid history with both blind writes and long forks must be proved valid, not left unknown.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn psi_accepts_blind_writes_with_long_forks() {
     let mut forks = 0;
     for seed in 0..40 {

@@ -54,6 +54,7 @@ fn large_counterexample_is_shown_by_its_end() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn wrong_result_is_blamed_among_concurrent_calls() {
     let first = std::env::var("SIXBELLS_SEED").map_or(0, |seed| seed.parse().unwrap());
     for seed in first..first + crate::case_count(200, 5000) {

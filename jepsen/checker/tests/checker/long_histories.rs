@@ -107,6 +107,7 @@ fn fully_concurrent_history_respects_budget() {
 
 /// The memory used for a key is returned to the budget once that key is decided.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn many_objects_share_one_budget() {
     let model = Spec::new(0_u64, |state: &u64, input: &u64, output: Option<&u64>| {
         let next = state * 3 + input;

@@ -79,6 +79,7 @@ fn check_streaming(model: Keyed<Register>, calls: &Calls, batch: usize) -> bool 
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn streaming_verdict_matches_batch_verdict() {
     let count = case_count(DEFAULT_CASES, LONG_CASES);
     let seeds = match std::env::var("SIXBELLS_SEED") {

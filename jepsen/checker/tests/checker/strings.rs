@@ -63,6 +63,7 @@ fn check_strings(operations: &[Operation]) -> Verdict {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn string_model_matches_oracle() {
     let mut valid = 0;
     let mut refuted = 0;

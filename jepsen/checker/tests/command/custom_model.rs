@@ -247,6 +247,7 @@ fn linearization_that_needs_merged_states_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn violation_states_its_assumption_if_only_merging_decides() {
     let puts: Vec<_> = ('a'..='g').map(|key| (key, 1, 2)).collect();
     check_ordered_map(&puts, 'x', &["--memory", "1"])

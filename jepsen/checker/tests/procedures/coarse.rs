@@ -313,6 +313,7 @@ fn register(rng: &mut StdRng, slots: Vec<CoarseTiming>) -> (Register, Calls<Regi
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn queues() {
     compare_with_oracle("queues", queue);
     check_long_history(false, queue);

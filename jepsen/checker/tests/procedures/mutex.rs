@@ -191,6 +191,7 @@ fn crashed_acquire_explains_at_most_one_token() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn a_hundred_thousand_calls_on_a_lock_are_decided_without_a_search() {
     let mut rng = crate::history::seeded_rng(1);
     let shape = Shape { clients: 20, calls: 100_000, duration: 40, crashes_per_mille: 10 };

@@ -121,6 +121,7 @@ fn readded_member_delivers_its_own_new_notices() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn missing_or_evicted_response_is_unknown() {
     let mut outbox = RevocationOutbox::new(1);
     outbox.mark_remote_unknown(&[(author(1), 5), (author(2), 5)].into());

@@ -257,6 +257,7 @@ fn only_a_rebuild_reads_the_whole_file() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn power_cut_while_checkpointing_or_resizing_is_not_corruption() {
     for seed in seeds() {
         let disk = CrashDisk::default();

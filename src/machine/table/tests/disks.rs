@@ -56,6 +56,7 @@ impl Disk for LimitedDisk {
 
 /// Overwrites and rejected checkpoints must not inflate the estimate, and freed pages must count.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn checkpoints_resume_when_space_is_available() {
     const MB: u64 = 1 << 20;
     let (dir, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));

@@ -17,6 +17,7 @@ async fn wait_for_failure(pod: &Pod, codes: &[ErrorCode]) -> crate::Why {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn neighbour_at_a_pending_members_ip_disturbs_neither_cluster() {
     let mut production = start_cluster("pending", 3, 1).await;
     let mut staging = start_cluster("pending-staging", 1, 100).await;
@@ -107,6 +108,7 @@ async fn client_returns_once_a_stale_dns_record_is_corrected() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn cluster_survives_dead_name_servers_and_then_new_ips() {
     let mut pods = start_cluster("outage", 3, 1).await;
     let client = client_of(&pods[..1]).await;
@@ -223,6 +225,7 @@ async fn node_joins_through_a_name_that_lists_it_first() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn moved_members_find_each_other_through_one_name() {
     let mut pods = start_cluster_with("moved", 3, 1, |pod| pod.ip.to_string()).await;
     for pod in &mut pods {
@@ -288,6 +291,7 @@ async fn ipv4_listener_with_an_ipv6_only_name_is_diagnosed() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn recovery_is_offered_behind_sidecars_that_accept_for_dead_peers() {
     let mut pods = start_cluster("mesh", 3, 1).await;
     let (sidecar, sidecar_ip) = listener().await;

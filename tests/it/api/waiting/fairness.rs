@@ -25,6 +25,7 @@ async fn hold_and_release(app: &AppHandle, lock: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn distant_contender_gets_an_even_share() {
     let service = Service::start().await;
     let apps = [45, 0, 0].map(|ms| service.distant_client(Duration::from_millis(ms)));
@@ -43,6 +44,7 @@ async fn distant_contender_gets_an_even_share() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn guards_that_share_a_line_cost_one_command_per_grant() {
     let service = Service::start().await;
     let app = &service.client_of(1);
@@ -78,6 +80,7 @@ async fn lines_with_different_keys_are_independent() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn small_requests_do_not_starve_a_large_one_in_their_line() {
     let service = Service::start().await;
     let app = &service.client_of(2);

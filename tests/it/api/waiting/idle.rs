@@ -10,6 +10,7 @@ use super::{HOUR, Service, sleep_ms};
 type Now = <TokioRuntime as AsyncRuntime>::Instant;
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn idle_turns_write_nothing() {
     let service = Service::start().await;
     let apps = [service.on(0), service.on(1), service.client_of(2)];
@@ -70,6 +71,7 @@ async fn cancelled_waiters_delay_no_job() {
 
 /// A client allows 1,024 requests in flight.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn waiters_that_reach_their_limit_together_do_not_overload_their_client() {
     let service = Service::start().await;
     let app = service.distant_client(Duration::from_millis(1));

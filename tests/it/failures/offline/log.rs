@@ -51,6 +51,7 @@ async fn only_a_stopped_node_is_reported_as_damaged() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn logs_of_every_release_are_listed() {
     for archive in fixtures("strong-wal.tar.gz") {
         println!("{}", archive.display());

@@ -42,6 +42,7 @@ async fn pause_and_resume_timers(cluster: &Cluster<List>) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn restarts_neither_refuse_keys_nor_use_up_the_room_for_a_pause() {
     let mut cluster = start(2).await;
     write_between_restarts(&mut cluster).await;
@@ -57,6 +58,7 @@ async fn restarts_neither_refuse_keys_nor_use_up_the_room_for_a_pause() {
 
 /// No snapshot covers the pause, so every restart applies its entries again.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn an_old_pause_in_the_log_does_not_count_again_after_each_restart() {
     let mut cluster = start(1_000).await;
     pause_and_resume_timers(&cluster).await;

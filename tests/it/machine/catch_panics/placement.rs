@@ -181,6 +181,7 @@ async fn run(seed: u64) -> Vec<(u64, Result<u64, Error>)> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn commands_are_applied_where_they_were_tried_whatever_disturbs_the_leader() {
     set_apply_cost_hook(Some(|_| APPLY_COST.get()));
     for seed in 0..6 {

@@ -38,6 +38,7 @@ async fn a_slow_entry_of_many_callers_is_logged_only_as_far_as_it_was_tried() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_slow_entry_tries_its_first_commands_once_and_the_others_never() {
     let cluster = cluster_with_a_wide_window().await;
     let leader = cluster.at(1);
@@ -51,6 +52,7 @@ async fn a_slow_entry_tries_its_first_commands_once_and_the_others_never() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_rejection_is_not_blamed_on_an_earlier_stuck_call() {
     let cluster = cluster_with_a_wide_window().await;
     let leader = cluster.at(1);
@@ -108,6 +110,7 @@ async fn a_slow_leader_hands_over_despite_many_calls_from_one_process() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_batch_is_never_shortened() {
     let cluster = cluster_with_a_wide_window().await;
     set_apply_cost_hook(Some(|_| Duration::from_secs(1)));

@@ -37,6 +37,7 @@ async fn a_leader_that_alone_is_blocked_hands_over() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_command_that_is_slow_everywhere_is_applied_in_the_end() {
     let cluster = Cluster::catching_panics().await;
     set_apply_cost_hook(Some(|_| Duration::from_secs(7)));
@@ -52,6 +53,7 @@ async fn a_command_that_is_slow_everywhere_is_applied_in_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_slow_command_gets_stuck_at_most_once_per_voter() {
     const COST: Duration = Duration::from_millis(4_500);
     let timeout = Duration::from_secs(1);

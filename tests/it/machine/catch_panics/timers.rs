@@ -11,6 +11,7 @@ async fn pause_timers(cluster: &Cluster<List>) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_panic_in_tick_pauses_timers_under_every_leader_until_a_repair() {
     // With 0, the timer is already due at the time of the last entry.
     for secs in [0, 1] {
@@ -40,6 +41,7 @@ async fn a_panic_in_tick_pauses_timers_under_every_leader_until_a_repair() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn time_resumes_once_a_guarded_fix_is_active() {
     let mut cluster = Cluster::catching_panics().await;
     cluster.at(1).write(Command::PanicInTick(1)).await.unwrap();
@@ -95,6 +97,7 @@ async fn only_the_commands_of_an_entry_that_read_the_time_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn an_endless_tick_pauses_writes_once_per_voter() {
     let cluster = Cluster::catching_panics().await;
     cluster.at(1).write(Push(HANGS_TICK)).await.unwrap();
@@ -114,6 +117,7 @@ async fn an_endless_tick_pauses_writes_once_per_voter() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_key_from_the_pause_keeps_its_time_under_another_leader() {
     let config = Config { keys_max: 2, keys_time: Duration::from_secs(20), ..Config::default() };
     let cluster = Cluster::catching_panics_on(Hosts::new(3, config)).await;
@@ -150,6 +154,7 @@ async fn no_command_is_logged_untried_while_timers_are_paused() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn a_tick_that_is_slow_to_panic_leaves_most_of_the_time_to_writes() {
     let cluster = Cluster::catching_panics().await;
     cluster.at(1).write(Push(TICK_PANICS_SLOWLY)).await.unwrap();

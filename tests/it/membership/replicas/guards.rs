@@ -255,6 +255,7 @@ fn diagnosis_names_a_list_that_would_prevent_a_healing() {
 
 /// All replicas once started on a wrong path, and the first returns to its real volume.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn state_hashes_of_another_cluster_do_not_stop_a_member() {
     with_empty_fleet(3, async |fleet| {
         let config = Config { state_hash_entries: 4, ..Config::default() };

@@ -142,6 +142,7 @@ fn transaction_verdicts_agree_with_brute_force_at_every_level() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn history_that_passes_a_level_passes_every_weaker_one() {
     for_each_seed(case_count(35, 5_000), |rng, checker| {
         let mut database = Database::random(rng);
@@ -192,6 +193,7 @@ fn names_and_formats_never_change_a_verdict() {
 /// A search may not decide such a history, so it must rarely be needed. It is needed only if the
 /// algorithm for queues gives up on a clock tick that holds dozens of operations.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn long_histories_with_concurrent_drains_are_valid() {
     let count = case_count(12, 500);
     let mut searches = 0;

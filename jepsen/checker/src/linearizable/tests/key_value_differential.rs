@@ -310,16 +310,19 @@ fn refusals_agree_with_brute_force() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn versions_agree_with_brute_force() {
     compare_with_brute_force(Features::Versions, random_history);
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn refusals_with_timeouts_agree_with_brute_force() {
     compare_with_brute_force(Features::Refusals, short_history_with_timeouts);
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn versions_with_timeouts_agree_with_brute_force() {
     compare_with_brute_force(Features::Versions, short_history_with_timeouts);
 }

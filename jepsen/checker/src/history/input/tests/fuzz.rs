@@ -320,6 +320,7 @@ fn parsers_agree_on_valid_input() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn parsers_agree_on_corrupt_input() {
     for_each_seed(125, 500, |rng| {
         let events = random_events(rng, 12);
