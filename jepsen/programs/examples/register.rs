@@ -4,7 +4,8 @@
 //! them as invalid.
 //!
 //! `register PORT` serves `GET /health`, and `POST` on `/read`, `/write`, `/cas`, `/push`, `/pop`
-//! and `/add` with a body such as `{"key":1,"from":2,"to":3}`.
+//! and `/add` with a body such as `{"key":1,"from":2,"to":3}`. `/pop-surplus` is like `/pop`, but
+//! responds with 409 unless the queue has more than six items.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -48,7 +49,7 @@ fn serve(mut stream: &TcpStream, registers: &Registers) -> std::io::Result<()> {
     let mut registers = registers.lock().unwrap_or_else(PoisonError::into_inner);
     let register = registers.entry(body["key"].to_string()).or_default();
     let response = match request_line.split(' ').nth(1).unwrap_or_default() {
-        "/read" | "/pop" if register.is_null() => {
+        "/read" | "/pop" | "/pop-surplus" if register.is_null() => {
             return write!(stream, "HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n");
         }
         "/read" => json!({ "value": register }),
@@ -57,7 +58,10 @@ fn serve(mut stream: &TcpStream, registers: &Registers) -> std::io::Result<()> {
             *register = before.chain([&body["to"]]).cloned().collect();
             json!({})
         }
-        "/pop" => {
+        "/pop-surplus" if register.get(6).is_none() => {
+            return write!(stream, "HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n");
+        }
+        "/pop" | "/pop-surplus" => {
             let items = register.as_array_mut().filter(|items| !items.is_empty());
             json!({ "value": items.map(|items| items.remove(0)) })
         }

@@ -350,6 +350,12 @@ fn each_model_detects_data_lost_by_a_kill() {
             run_service(folder.path(), &file, "--nemesis none --time-limit 0.5 --rate 300");
         assert_eq!(code_and_last_line(&output).0, Some(0), "{model}: {output:?}");
         assert!(!folder.path().join("latest/data").exists(), "a valid run must remove its data");
+
+        // The workload keeps a queue short, so a kill might find it empty and lose nothing. Keep more
+        // items than the dequeues in flight could account for.
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(&file, text.replace("'/pop'", "'/pop-surplus'\nstatus.409 = 'not-done'"))
+            .unwrap();
         let kills =
             "--time-limit 2 --rate 2000 --concurrency 5 --nemesis kill --nemesis-interval 0.4";
         let output = run_service(folder.path(), &file, kills);
