@@ -87,7 +87,7 @@ impl<R: Runtime> ReadService<R> {
     pub(crate) async fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
         let try_read = |protocol: &ProtocolState| match protocol.read_blocker() {
             Some(reason) => Err(reason),
-            None => catch_panic(|| read(protocol.tentative().current().applier.state()))
+            None => catch_panic(|| protocol.tentative().current().applier.read_with(read))
                 .map_err(Error::query_panicked),
         };
         // A read may complete without waiting, so a loop of reads would starve other tasks.

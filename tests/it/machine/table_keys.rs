@@ -6,10 +6,12 @@
 use std::{assert_matches, cmp::Reverse, collections::BTreeMap, fs, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, ErrorCode, StartError, Table};
+use sixbells::{Config, ErrorCode, Handle, StartError, Table};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::support::{Cluster, Hosts, logging, real_time::single_node, with_retries};
+use crate::support::{
+    Cluster, EventualCluster, Hosts, logging, real_time::single_node, with_retries,
+};
 
 macro_rules! version {
     ($name:ident $map:ident) => {
@@ -115,6 +117,10 @@ macro_rules! auction {
                 pub fn drop_below(&mut self, cents: u64) {
                     self.bids.split_off(&Reverse(cents));
                 }
+
+                pub fn count_up_to(&self, cents: u64) -> usize {
+                    self.bids.range(Reverse(cents)..).count()
+                }
             }
         }
     };
@@ -138,6 +144,34 @@ async fn command_with_a_misordered_key_or_bound_is_refused() {
     for node in cluster.nodes.values() {
         assert_eq!(node.read_with(|auction| auction.bids.len()).await, Ok(1));
     }
+}
+
+/// The table would count no bid, where a `BTreeMap` counts one.
+async fn assert_misordered_bound_fails(handle: Handle<auction::Auction>) {
+    let auction = auction::AuctionHandle::from(handle);
+    with_retries(async || auction.bid(100).await).await;
+
+    let error = auction.count_up_to(900).await.unwrap_err().to_string();
+    assert!(error.contains("its serialized order"), "{error}");
+    assert_eq!(auction.count_up_to(100).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn query_with_a_misordered_bound_fails() {
+    let mut cluster = Cluster::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    let node = cluster.node(cluster.leader().await);
+    assert_misordered_bound_fails(node.handle()).await;
+    node.read_with(|auction| auction.count_up_to(900)).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn eventual_query_with_a_misordered_bound_fails() {
+    let mut cluster = EventualCluster::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    let node = &cluster.nodes[&1];
+    assert_misordered_bound_fails(node.handle()).await;
+    node.read_with(|auction| auction.count_up_to(900)).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
