@@ -168,7 +168,7 @@ error_codes! {
     64 Nondeterministic "nondeterministic";
     /// In eventual mode, the member's replay has changed a response that was already final.
     65 ChangedResponse "changed-response";
-    /// A restore or an earlier application version has dropped fields.
+    /// An earlier application version has dropped fields that are not in `MAY_LOSE`.
     66 DroppedFields "dropped-fields";
     /// The member's settings are probably a mistake.
     67 Settings "settings";

@@ -420,17 +420,13 @@ impl NodeSetup {
         transport.bind().await?;
         data_dir::claim::<R>(&identity, is_new, name, restore_from.as_deref(), &disk).await?;
 
-        let mut restore_warning = None;
         if let Some(path) = restore_from.clone() {
             let disk = disk.clone();
             let restored = R::blocking(move || {
-                let warning = eventual::restore(machine, &path, disk.clone())?;
-                markers::end_restore(&*disk)
-                    .map_err(|e| StartError::io("finish the restore", e))?;
-                Ok::<_, StartError>(warning)
+                eventual::restore(machine, &path, disk.clone())?;
+                markers::end_restore(&*disk).map_err(|e| StartError::io("finish the restore", e))
             });
-            restore_warning =
-                restored.await.map_err(|e| StartError::io("read the backup", e))??;
+            restored.await.map_err(|e| StartError::io("read the backup", e))??;
         }
         data_dir::remove_staged_backup::<R>(restore_from.as_deref(), &disk).await;
 
@@ -457,7 +453,7 @@ impl NodeSetup {
 
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");
         eventual.reporter().set_settings_warning(settings_warning);
-        eventual.reporter().set_field_warnings(restore_warning);
+        eventual.reporter().warn_of_undeclared_removals();
         eventual.start_tasks(local_addr);
         Ok(RunningEventual::new(eventual, ()))
     }

@@ -66,9 +66,8 @@ impl<R: Runtime> HealthReporter<R> {
         self.health.warnings.set(WarningKind::Settings, text);
     }
 
-    /// Raises the permanent warnings about fields that a restore or an earlier version has dropped.
-    pub(crate) fn set_field_warnings(&self, restore_warning: Option<String>) {
-        self.health.warnings.set(WarningKind::RestoreDroppedFields, restore_warning);
+    /// Raises the permanent warning about fields that an earlier application version has dropped.
+    pub(crate) fn warn_of_undeclared_removals(&self) {
         let undeclared = self.ctx.schemas.undeclared_removals_warning();
         self.health.warnings.set(WarningKind::UndeclaredRemovals, undeclared);
     }

@@ -33,7 +33,6 @@ use crate::{
         snapshots::index_bump::first_log_id_after_restore,
     },
     types::ids::{NodeId, Term},
-    why::warnings::WarningKind,
 };
 
 impl<R: Runtime> Bootstrap<R> {
@@ -67,7 +66,6 @@ impl<R: Runtime> Bootstrap<R> {
         let LoadedBackup {
             mut applier, last_log_id: backup_last, copy_verbatim, fingerprint, ..
         } = loaded;
-        let warning = applier.restore_warning();
 
         applier.enable_time();
 
@@ -109,7 +107,6 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         tracing::info!(%last, "bootstrapped a new cluster from a backup");
-        self.ctx.warnings.set(WarningKind::RestoreDroppedFields, warning);
 
         // The snapshot is durable, so a restart no longer needs the backup.
         if let Some(disk) = self.ctx.disk.upgrade() {

@@ -3,7 +3,6 @@
 //! The state can be large, so at most one copy of it is in memory at a time.
 
 use std::{
-    collections::BTreeSet,
     hash::{DefaultHasher, Hasher},
     io,
     path::{Path, PathBuf},
@@ -14,7 +13,11 @@ use std::{
 };
 
 use crate::{
-    command::{applier::Applier, version::ClusterVersion},
+    command::{
+        applier::Applier,
+        backup::{applier_for_restore, load_state, skip_removed_nodes},
+        version::ClusterVersion,
+    },
     error::StartError,
     machine::{erased::MachineVtable, table},
     runtime::Runtime,
@@ -73,12 +76,12 @@ impl LoadedBackup {
         let last = opened.info.last;
         let mut state_bytes = 0;
         tracing::info!(path = %path.display(), backup = %opened.info, "restoring");
-        let mut applier = Applier::new((machine.create)());
+        let mut applier = applier_for_restore(machine);
         let mut load = |opened: backup::VerifiedBackup, applier: &mut Applier| {
             read_state(opened, |input| {
                 let mut counted =
                     ProgressCounting { inner: input, progress: RestoreProgress::new(0) };
-                let loaded = applier.load(&mut counted);
+                let loaded = load_state(applier, &mut counted, path);
                 state_bytes = counted.progress.processed_bytes.load(Ordering::Relaxed);
                 loaded
             })
@@ -97,6 +100,7 @@ impl LoadedBackup {
         let loaded =
             loaded.map_err(|e| applier.with_field_path(e, |read| backup::reload(path, read)));
         let fingerprint = loaded.map_err(|e| StartError::io(context(), e))?;
+        applier.check_restore()?;
 
         let MachineVtable { encoding, app_version, .. } = machine;
         let copy_verbatim = applier.version().is_some_and(|version| version.encoding == encoding);
@@ -142,8 +146,7 @@ fn read_state(
     opened.load(|input| {
         // The buffer spares the hasher the decoder's many small reads.
         let mut input = io::BufReader::new(HashingReader { inner: input, hasher: &mut hasher });
-        // Skip the IDs of the old cluster's removed members.
-        let _: BTreeSet<u64> = crate::encoding::codec::read(&mut input)?;
+        skip_removed_nodes(&mut input)?;
         decode(&mut input)?;
         io::copy(&mut input, &mut io::sink()).map(drop)
     })?;

@@ -7,7 +7,7 @@ use sixbells::{StateMachine, Table};
 
 use crate::{
     data_dirs::found_single_node,
-    support::{eventually, real_time, tar, with_retries},
+    support::{real_time, tar, with_retries},
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -124,18 +124,14 @@ async fn one_value_in_a_large_table_stops_a_rollback() {
 }
 
 #[tokio::test]
-async fn old_build_restores_a_table_and_warns_of_the_dropped_field() {
+async fn old_build_does_not_restore_a_table_without_a_field() {
     let dir = tempfile::tempdir().unwrap();
     let fill = Fill { row_count: 100, tipped: Some(50) };
     upgrade_and_fill::<PlainTable, TippedTable>(dir.path(), fill).await;
 
     let builder = real_time::single_node::<PlainTable>(dir.path().join("restored"));
-    let node = builder.restore(dir.path().join("backup")).start().await.unwrap();
-
-    assert_eq!(with_retries(async || node.handle().read(()).await).await, 100);
-    let is_reported = || node.status().warnings.concat().contains("`Row.tip`");
-    eventually("the dropped field is reported", is_reported).await;
-    node.shutdown().await;
+    let error = builder.restore(dir.path().join("backup")).start().await.unwrap_err();
+    assert!(error.to_string().contains("`Row.tip`"), "{error}");
 }
 
 /// With `SIXBELLS_KEEP`, also saves this build's fixture in that directory.

@@ -173,7 +173,7 @@ fn refusal_after_an_activation_does_not_advise_a_restore() {
 }
 
 #[test]
-fn restore_reports_dropped_fields_and_no_member_regains_them() {
+fn restore_drops_only_declared_fields_and_no_member_regains_them() {
     check("add-method", OldBuildRestores, Snapshots::One, Mode::Strong);
 }
 

@@ -19,10 +19,6 @@ pub(super) fn until_used(cell: Cell) -> bool {
         LaggingUpgrade => true,
         // The build for eventual mode raises `RELEASE`, which cannot be rolled back.
         DeclaredLoss => !(is_eventual && change.new_in_eventual_mode.is_some()),
-        // A restore drops a new field with a warning, but must decode the rest.
-        OldBuildRestores => {
-            !change.awaits_activation && !change.has_new_values && change.between.is_none()
-        }
         _ => false,
     }
 }

@@ -214,7 +214,7 @@ impl Scenario {
         }
     }
 
-    /// A restore may drop values, because the backup keeps them, but the operator must be told.
+    /// After a refusal, declares the loss if the change has such a build, and else uses the new one.
     async fn restore_with_old_build(&mut self) -> bool {
         let members = &mut self.members;
         let dir = tempfile::tempdir().unwrap();
@@ -224,14 +224,10 @@ impl Scenario {
 
         members.backup = Some(backup);
         let is_restored = members.deploy(&IDS, self.change.old).await;
-        if is_restored {
-            let node = &members.running[&1].node;
-            let warnings = on_node!(node, node => node.status().warnings.concat());
-            let why = on_node!(&members.running[&2].node, node => node.why().await).to_string();
-            self.may_lose_extra = [warnings, why].iter().all(|text| text.contains(".extra`"));
-        } else {
+        if !is_restored {
+            self.may_lose_extra = self.change.declaring_loss.is_some();
             members.wipe_all().await;
-            members.deploy(&IDS, self.change.new).await;
+            members.deploy(&IDS, self.change.declaring_loss.unwrap_or(self.change.new)).await;
         }
         members.backup = None;
         is_restored
