@@ -242,6 +242,10 @@ impl Members {
             !(advises_restore && reason.contains("upgraded to application version")),
             "the restore would be refused too: {refusal}"
         );
+        assert!(
+            !(reason.contains("has a value in the field") && reason.contains("To recover,")),
+            "guesses hide the remedy: {refusal}"
+        );
         self.refusals.push(refusal);
     }
 

@@ -6,6 +6,7 @@ use openraft::{EntryPayload, alias::StoredMembershipOf};
 
 use super::{PendingPeerSnapshot, StateMachineStore};
 use crate::{
+    command::loss_check::IncompatibleState,
     error::ErrorCode,
     runtime::{Runtime, low_priority, spawn, sync::MutexGuard},
     storage::SnapshotFile,
@@ -79,14 +80,16 @@ impl<R: Runtime> StateMachineStore<R> {
         );
         self.shared.warnings.raise(WarningKind::Undecodable, text);
 
-        let stop = |failure: &str, cause: String| {
-            let reason = ErrorCode::Unreadable.with_message(format!(
-                "{error}. {writer}. To recover, {}. (Automatic recovery failed because {failure}: \
-                 {cause})",
-                writer.advice()
-            ));
+        let stop_with = |advice: String| {
+            let reason = ErrorCode::Unreadable.with_message(format!("{error}. {writer}. {advice}"));
             self.state.fail(reason.clone());
             io::Error::new(error.kind(), reason)
+        };
+        let stop = |failure: &str, cause: String| {
+            let advice = writer.advice();
+            stop_with(format!(
+                "To recover, {advice}. (Automatic recovery failed because {failure}: {cause})"
+            ))
         };
         let fetched = fetcher.fetch_from_any::<R>(&self.snapshots, &members, id).await;
         let file = fetched.map_err(|reason| stop("no member provided a snapshot", reason))?;
@@ -100,6 +103,9 @@ impl<R: Runtime> StateMachineStore<R> {
             io::Result::Ok((file, new_state))
         });
         let (file, new_state) = read.await?.map_err(|error| match error.kind() {
+            _ if IncompatibleState::is_cause_of(&error) => {
+                stop_with(format!("Another member's snapshot cannot replace the entry: {error}"))
+            }
             io::ErrorKind::InvalidData if ErrorCode::from_io(&error) != ErrorCode::Damaged => {
                 stop("another member's snapshot cannot be read either", error.to_string())
             }
