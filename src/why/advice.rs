@@ -80,7 +80,7 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Enlarge the volume of that node, which stops if it cannot write to its log."
         }
         Cause::ReleasesDiffer => {
-            "Run the same application version on all members; see docs/upgrades.md."
+            "Run the same build of your application on all members; see docs/upgrades.md."
         }
         Cause::SlowDisk => "Check the disk for competing I/O and hardware faults.",
         Cause::ApplyBlocked => {

@@ -268,8 +268,8 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
                 "The cluster has not formed yet, because {} did not respond.",
                 format_nodes(&missing)
             ),
-            "Start all founders with the same `peers`; bootstrap requires every one of \
-             them.",
+            "Start every founder, with the same replica list or `peers`. If one has stopped by \
+             itself, first fix the cause that its log gives.",
         )
     };
 

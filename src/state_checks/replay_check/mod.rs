@@ -203,9 +203,9 @@ impl ReplayCheck {
                 Some(fields) => tracing::warn!(
                     index,
                     ?elapsed,
-                    "the replay check could not compare all of {fields}, whose type or name has \
-                     changed. If this build also edits a rule, it may have changed the effect of \
-                     past commands there; see docs/upgrades.md#the-replay-check"
+                    "the replay check could not compare all of {fields}, which this build lacks or \
+                     has changed. If it also edits a rule, it may have changed the effect of past \
+                     commands there; see docs/upgrades.md#the-replay-check"
                 ),
             }
             return Ok(data);

@@ -66,7 +66,10 @@ impl<R: Runtime> Bootstrap<R> {
         if !self.may_bootstrap_with(attempt)
             && !self.has_backup(node, listed_addr.or(peers.get(&node))).await
         {
-            return Err(Error::invalid("is waiting for `sixbells init`"));
+            return Err(Error::invalid(format!(
+                "has not confirmed that node {node} has a backup. A new cluster without one needs \
+                 `sixbells init`"
+            )));
         }
 
         // Two clusters that use the same node IDs may both list this node. If the two `peers` lists

@@ -71,8 +71,9 @@ impl StreamError {
                 ErrorCode::NotANode.with_message("an HTTP server answers there, not a node")
             }
             Self::Frame(FrameError::Length { found, .. }) => match found & 0xffff {
-                TLS_ALERT => ErrorCode::OneSidedTls
-                    .with_message("the other side uses TLS, and this one does not"),
+                TLS_ALERT => ErrorCode::OneSidedTls.with_message(
+                    "the other side uses TLS, and this one has no secret or certificates",
+                ),
                 TLS_HANDSHAKE => {
                     ErrorCode::OneSidedTls.with_message("the peer uses TLS, and this node does not")
                 }

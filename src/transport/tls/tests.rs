@@ -165,7 +165,7 @@ async fn secret_and_tls_mismatches_are_explained() {
     );
     assert_rejected(
         write(&client(None), &to).await,
-        "the other side uses TLS, and this one does not",
+        "the other side uses TLS, and this one has no secret or certificates",
     );
     let (_plain, _its_service, plain) = start_server(None).await;
     assert_rejected(

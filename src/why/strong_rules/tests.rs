@@ -760,7 +760,7 @@ fn snapshot_failure_advice_follows_code() {
     let table = [
         (ErrorCode::DiskFull, "Free disk space"),
         (ErrorCode::Deadline, "A snapshot chunk timed out"),
-        (ErrorCode::Unreadable, "Run the same application version"),
+        (ErrorCode::Unreadable, "Run the same build"),
         (ErrorCode::Damaged, "The snapshot is intact when sent"),
     ];
     for (code, advice) in table {
