@@ -263,7 +263,8 @@ impl Members {
         self.hosts.storage.entry(id).and_modify(|storage| *storage = storage.copy());
 
         let environment = self.hosts.environment(id);
-        let backup = self.backup.clone();
+        // In strong mode, the other members receive the restored state as a snapshot.
+        let backup = self.backup.clone().filter(|_| self.mode == Mode::Eventual || id == 1);
         let node_ids = self.ids().into_iter().map(|id| (id, self.node_id(id))).collect();
         Launch { id, node_ids, build, mode: self.mode, config, environment, backup }
     }

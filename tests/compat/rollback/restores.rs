@@ -82,7 +82,7 @@ async fn older_founder_does_not_drop_a_restored_field_in_strong_mode() {
         let _dir = back_up_and_wipe(&mut members).await;
         members.restart_each(vec![(1, NEW), (2, NEW), (3, OLD)]).await;
 
-        assert!(members.facts(1).await.is_some());
+        assert!(members.facts(1).await.is_some(), "{:?}", members.refusals);
         assert_eq!(members.facts(3).await, None, "after {} builds", builds.len());
         assert_new_build_has_everything(&mut members).await;
     }
