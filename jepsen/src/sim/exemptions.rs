@@ -47,7 +47,6 @@ exemptions! {
     StoppedSide "the stopped side had final writes",
     UnreplicatedWrite "a write was lost with its node",
     RepeatedNotice "a successor repeated a notice",
-    NoSuccessor "a notice had no intact successor",
 }
 
 impl Exemption {

@@ -177,7 +177,7 @@ impl OperationLog {
         on_durable: FlushCallback,
     ) {
         self.update_outbox_state(|state| {
-            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector);
+            state.outbox.on_membership_change(previous_ids, next, version_vector);
         });
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }

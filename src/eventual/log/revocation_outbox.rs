@@ -9,8 +9,8 @@
 //!
 //! - The node that returned a response delivers its notice. If that node is removed, its
 //!   successor takes over: the remaining member with the lowest ID.
-//! - If a successor is removed, its own successor also takes over the notices that it had taken
-//!   over.
+//! - A successor also takes over from every member that was removed earlier, because their
+//!   successor may be the one that is gone now.
 //! - A successor skips notices that are known to have been acknowledged, so the outbox drops their
 //!   commands.
 //! - A retried command produces one notice, even if several nodes accepted it.
@@ -27,7 +27,10 @@ use serde::{Deserialize, Serialize};
 
 use super::revocation_feed::{NOTICE_BYTES_MAX, NOTICES_MAX, RevocationNotice};
 use crate::{
-    eventual::types::digest::{contains_op, merge_into},
+    eventual::types::{
+        EventualMembership,
+        digest::{contains_op, merge_into},
+    },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
     types::ids::NodeId,
@@ -260,29 +263,25 @@ impl RevocationOutbox {
         self.insertion_order.iter().map(|id| &self.revoked[id])
     }
 
-    /// Updates whose notices this node delivers when the members change from `before` to `after`.
+    /// Updates whose notices this node delivers when the members change from `before` to `next`.
     /// `version_vector` is this node's version vector.
     pub(super) fn on_membership_change(
         &mut self,
         before: &BTreeSet<NodeId>,
-        after: &BTreeSet<NodeId>,
+        next: &EventualMembership,
         version_vector: &VersionVector,
     ) {
+        let after = &next.ids();
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =
             &mut self.state;
+        let is_removal = !before.is_subset(after);
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
-        if before.intersection(after).next() == Some(&self.node_id)
+        if is_removal
+            && before.intersection(after).next() == Some(&self.node_id)
             && !bug_injected(Bug::NoticesNotInherited)
         {
-            nodes.extend(before.difference(after));
-            // On a removal, also adopt every other former member, because its successor may be the
-            // node that is being removed now.
-            let is_removal = !before.is_subset(after);
-            if is_removal {
-                let known_nodes = version_vector.keys().map(|author| author.node);
-                nodes.extend(known_nodes.filter(|node| !after.contains(node)));
-            }
+            nodes.extend(next.removed.keys());
             if before.difference(after).any(|it| may_be_successor(*it, before)) {
                 authors.extend(claimed_up_to.keys());
             }

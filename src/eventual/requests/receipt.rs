@@ -176,8 +176,8 @@ impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
 /// An ordered feed of a node's revocation notices, including those that it took over from removed
 /// members.
 ///
-/// A notice can be delivered more than once, for example after a takeover or a replaced disk.
-/// Deduplicate notices by [`RevokedAnswer::receipt`].
+/// A notice can be delivered more than once, for example by a node that has taken it over.
+/// Deduplicate notices by [`RevokedAnswer::receipt`], across all nodes.
 ///
 /// Once a node has had a consumer, it rejects writes with [`Error::Overloaded`] when more of them
 /// could evict an unread notice.

@@ -9,7 +9,8 @@ use sixbells::{
     storage::LogStore,
 };
 
-use crate::support::{EventualCluster, assert_refused_with, eventually, logging, sleep_secs};
+use super::operator::{crash, formed_cluster, once_unreachable, start_with_peers};
+use crate::support::{EventualCluster, addr, assert_refused_with, eventually, logging, sleep_secs};
 
 /// Makes node 2 revoke `count` responses.
 async fn revoke(cluster: &EventualCluster, count: usize) {
@@ -168,4 +169,77 @@ async fn takeover_warns_of_responses_that_a_snapshot_hid() {
         cluster.converge().await;
     }
     assert!(warnings().concat().contains("responses that node 2 gave"), "{:?}", warnings());
+}
+
+/// Starts the founders 2, 3 and 4, and makes node 4 revoke a response.
+async fn cluster_without_node_1() -> EventualCluster {
+    let mut cluster = EventualCluster::new(Config::default());
+    for id in [2, 3, 4] {
+        start_with_peers(&mut cluster, id, &[2, 3, 4]).await;
+    }
+    cluster.pay(4, 0).await.unwrap();
+    cluster.converge().await;
+    cluster.isolate(4);
+    cluster.pay(2, 1).await.unwrap();
+    sleep_secs(2).await;
+    cluster.pay(4, 1).await.unwrap();
+    cluster.network.heal();
+    cluster.converge().await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_with_the_lowest_id_is_not_a_second_successor() {
+    let mut cluster = cluster_without_node_1().await;
+    cluster.replace(4, 1).await;
+    cluster.converge().await;
+
+    assert_takes_over_one_notice(&cluster, 2).await;
+}
+
+/// The other members count on node 1, which first hears of the cluster after the removal.
+#[tokio::test(start_paused = true)]
+async fn successor_that_was_new_during_the_removal_takes_over() {
+    let mut cluster = cluster_without_node_1().await;
+    cluster.nodes[&2].add(1, addr(1)).await.unwrap();
+    crash(&mut cluster, 4);
+    once_unreachable(async || cluster.nodes[&2].recover([4]).await).await.unwrap();
+    cluster.start_node(1).await;
+
+    assert_takes_over_one_notice(&cluster, 1).await;
+}
+
+/// Node 2 knows of no write of node 4 when it succeeds that node's successor.
+#[tokio::test(start_paused = true)]
+async fn second_successor_takes_over_writes_that_it_receives_later() {
+    let mut cluster = formed_cluster(4).await;
+    cluster.isolate(2);
+    cluster.isolate(4);
+    cluster.pay(3, 1).await.unwrap();
+    sleep_secs(2).await;
+    cluster.pay(4, 1).await.unwrap();
+    cluster.network.heal();
+    cluster.isolate(2);
+    let has_synced = || cluster.nodes[&3].status().have == cluster.nodes[&4].status().have;
+    eventually("node 3 has the write of node 4", has_synced).await;
+
+    for lost in [4, 1] {
+        crash(&mut cluster, lost);
+        once_unreachable(async || cluster.nodes[&2].recover([lost]).await).await.unwrap();
+    }
+    cluster.network.heal();
+
+    assert_takes_over_one_notice(&cluster, 2).await;
+}
+
+async fn assert_takes_over_one_notice(cluster: &EventualCluster, successor: u64) {
+    let mut feed = cluster.nodes[&successor].revoked_answers(0);
+    let notice = TokioRuntime::timeout(Duration::from_mins(1), feed.next()).await;
+    assert_eq!(notice.expect("the successor delivers a notice").unwrap().receipt.node(), 4);
+
+    for (id, node) in cluster.nodes.iter().filter(|(id, _)| **id != successor) {
+        let mut feed = node.revoked_answers(0);
+        let repeated = TokioRuntime::timeout(Duration::from_secs(3), feed.next()).await;
+        assert!(repeated.is_err(), "node {id} delivers the notice too");
+    }
 }

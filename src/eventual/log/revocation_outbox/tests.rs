@@ -38,9 +38,13 @@ fn record(outbox: &mut RevocationOutbox, revoked: Vec<RevokedResponse>) -> Vec<(
     operation_ids(outbox.record(RevocationBatch { revoked, unknown_up_to: VersionVector::new() }).1)
 }
 
+/// Changes the members of a cluster that nodes 1 to 4 have founded.
 fn change_members(outbox: &mut RevocationOutbox, before: &[u64], after: &[u64]) {
-    let [before, after] = [before, after].map(|ids| ids.iter().copied().collect());
-    outbox.on_membership_change(&before, &after, &(1..=4).map(|node| (author(node), 9)).collect());
+    let founders = EventualMembership::initial((1..=4).map(|node| (node, String::new())).collect());
+    let removed = (1..=4).filter(|node| !after.contains(node));
+    let next = removed.fold(founders, |members, node| members.without_node(node << 1, node));
+    let version_vector = (1..=4).map(|node| (author(node), 9)).collect();
+    outbox.on_membership_change(&before.iter().copied().collect(), &next, &version_vector);
 }
 
 #[test]
@@ -102,11 +106,17 @@ fn unfinished_removal_takes_over_no_notices() {
 
 #[test]
 fn succession_is_transitive() {
-    let mut outbox = RevocationOutbox::new(2);
-    record(&mut outbox, vec![revoked_response(1, 1, 1, false), revoked_response(3, 1, 2, false)]);
-    change_members(&mut outbox, &[1, 2, 3, 4], &[1, 2, 4]);
-    change_members(&mut outbox, &[1, 2, 4], &[2, 4]);
-    assert_eq!(operation_ids(outbox.claim_adopted_notices()), [(1, 1), (3, 1)]);
+    for (node, expected) in [(2, vec![(1, 1), (3, 1)]), (4, Vec::new())] {
+        let mut outbox = RevocationOutbox::new(node);
+        let revoked = vec![revoked_response(1, 1, 1, false), revoked_response(3, 1, 2, false)];
+        record(&mut outbox, revoked);
+
+        change_members(&mut outbox, &[1, 2, 3, 4], &[1, 2, 4]);
+        assert_eq!(outbox.claim_adopted_notices(), []);
+
+        change_members(&mut outbox, &[1, 2, 4], &[2, 4]);
+        assert_eq!(operation_ids(outbox.claim_adopted_notices()), expected, "node {node}");
+    }
 }
 
 #[test]
@@ -135,19 +145,4 @@ fn missing_or_evicted_response_is_unknown() {
     assert!(
         outbox.get(author(3), 2).is_none() && unknown(&outbox, 3, 2) && !unknown(&outbox, 3, 3)
     );
-}
-
-#[test]
-fn notices_pass_on_when_their_successor_is_removed_too() {
-    for (node_id, expected) in [(2, vec![(4, 1)]), (3, vec![])] {
-        let mut outbox = RevocationOutbox::new(node_id);
-        record(&mut outbox, vec![revoked_response(4, 1, 7, false)]);
-        let known = [(author(4), 1)].into();
-
-        outbox.on_membership_change(&[1, 2, 3, 4].into(), &[1, 2, 3].into(), &known);
-        assert_eq!(outbox.claim_adopted_notices(), []);
-
-        outbox.on_membership_change(&[1, 2, 3].into(), &[2, 3].into(), &known);
-        assert_eq!(operation_ids(outbox.claim_adopted_notices()), expected, "node {node_id}");
-    }
 }

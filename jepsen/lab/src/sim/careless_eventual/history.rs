@@ -105,7 +105,6 @@ impl History {
         side: &Lineage,
         state: &[Entry],
         intact: &BTreeSet<Host>,
-        founders: &BTreeSet<Host>,
     ) -> Result<(), String> {
         for (lineage, earlier) in &self.final_states {
             if state.starts_with(earlier) {
@@ -126,19 +125,14 @@ impl History {
                 continue;
             };
 
-            let successor = if *node == 1 { 2 } else { 1 };
-            let has_successor = intact.contains(&successor) && founders.contains(&successor);
             let expected = if final_position == *position {
                 0..=0
             } else if intact.contains(node) {
                 world::reach("a response was revoked");
                 1..=1
-            } else if has_successor {
+            } else {
                 world::reach("a successor had to deliver a notice");
                 1..=usize::MAX
-            } else {
-                Exemption::NoSuccessor.record();
-                0..=usize::MAX
             };
 
             let notices = self.notices.iter();

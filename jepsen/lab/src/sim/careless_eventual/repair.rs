@@ -40,7 +40,7 @@ pub(super) async fn run(hosts: &mut Hosts) -> Result<(), String> {
     if !hosts.has_recovered && !history.borrow().has_only_side(&side) {
         return Err("the membership has forked without a forced recovery".into());
     }
-    history.borrow().check_outcome(&side, &state, &members, &hosts.founders)?;
+    history.borrow().check_outcome(&side, &state, &members)?;
     check_addition(hosts, &members).await
 }
 
