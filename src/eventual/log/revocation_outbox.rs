@@ -299,6 +299,12 @@ impl RevocationOutbox {
         self.state.adopted_nodes.retain(|node| !members.contains(node));
     }
 
+    /// Returns whether this node has adopted one of its `members`, whose removal is thus not in
+    /// effect yet.
+    pub(crate) fn has_unfinished_removal(&self, members: &BTreeSet<NodeId>) -> bool {
+        !self.state.adopted_nodes.is_disjoint(members)
+    }
+
     /// Returns whether this node is the successor of `author`, an earlier incarnation of a current
     /// member.
     pub(crate) fn has_adopted(&self, author: ReplicaId) -> bool {

@@ -118,7 +118,11 @@ impl<R: Runtime> Finalizer<R> {
         let mut pending_fsync = None;
         self.store.with_protocol(|protocol| {
             let Some(log) = self.store.log() else { return Ok(()) };
-            if protocol.peers().is_synced_with_all() && !protocol.is_draining() {
+            // During a removal's fsync, the peers still count as synced under the old membership.
+            let members = protocol.members();
+            let is_removing =
+                log.with_revocations(|_, outbox| outbox.has_unfinished_removal(&members));
+            if protocol.peers().is_synced_with_all() && !is_removing && !protocol.is_draining() {
                 log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();
                     pending_fsync = Some(fsync_rx);

@@ -99,6 +99,9 @@ fn only_successor_takes_over_unacked_notices() {
 fn unfinished_removal_takes_over_no_notices() {
     let mut outbox = RevocationOutbox::new(2);
     change_members(&mut outbox, &[1, 2, 3, 4], &[2, 3]);
+    assert!(outbox.has_unfinished_removal(&[1, 2, 3].into()));
+    assert!(!outbox.has_unfinished_removal(&[2, 3].into()));
+
     outbox.undo_unfinished_removal(&[1, 2, 3].into());
     record(&mut outbox, vec![revoked_response(1, 1, 1, false), revoked_response(4, 1, 2, false)]);
     assert_eq!(operation_ids(outbox.claim_adopted_notices()), [(4, 1)]);
