@@ -40,9 +40,17 @@ impl<const VERSION: u32> StateMachine for Journal<VERSION> {
     }
 }
 
+/// A node on one of its volumes. After a forced recovery, each side can know a node ID by another
+/// volume.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Author {
+    pub(super) node: Host,
+    pub(super) volume: usize,
+}
+
 /// A write that a node has acknowledged.
 struct Acknowledged {
-    node: Host,
+    author: Author,
     position: usize,
 }
 
@@ -63,8 +71,8 @@ impl History {
         self.last_write
     }
 
-    pub(super) fn on_response(&mut self, write: WriteId, node: Host, position: usize) {
-        self.acknowledged.insert(write, Acknowledged { node, position });
+    pub(super) fn on_response(&mut self, write: WriteId, author: Author, position: usize) {
+        self.acknowledged.insert(write, Acknowledged { author, position });
     }
 
     pub(super) fn on_notice(&mut self, write: WriteId, lineage: Lineage) {
@@ -104,7 +112,7 @@ impl History {
         &self,
         side: &Lineage,
         state: &[Entry],
-        intact: &BTreeSet<Host>,
+        intact: &BTreeSet<Author>,
     ) -> Result<(), String> {
         for (lineage, earlier) in &self.final_states {
             if state.starts_with(earlier) {
@@ -116,9 +124,10 @@ impl History {
             Exemption::StoppedSide.record_once();
         }
 
-        for (write, Acknowledged { node, position }) in &self.acknowledged {
+        for (write, Acknowledged { author, position }) in &self.acknowledged {
+            let node = author.node;
             let Some(final_position) = state.iter().position(|(id, _)| id == write) else {
-                if intact.contains(node) {
+                if intact.contains(author) {
                     return Err(format!("write {write} of the intact node {node} was lost"));
                 }
                 Exemption::UnreplicatedWrite.record();
@@ -127,7 +136,7 @@ impl History {
 
             let expected = if final_position == *position {
                 0..=0
-            } else if intact.contains(node) {
+            } else if intact.contains(author) {
                 world::reach("a response was revoked");
                 1..=1
             } else {

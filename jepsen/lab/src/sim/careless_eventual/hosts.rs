@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Lineage, chance,
-    history::{Entry, History, Journal},
+    history::{Author, Entry, History, Journal},
     note, pick,
 };
 
@@ -32,6 +32,8 @@ pub(super) type Member = EventualNode<Journal<0>>;
 /// A data directory.
 pub(super) struct Volume {
     pub(super) disk: SimDisk,
+    /// How many volumes its host had before it.
+    number: usize,
     /// Whether its node runs the newer application version.
     pub(super) is_upgraded: bool,
     /// Whether its node was last seen to accept writes. If it loses power before it has persisted
@@ -119,6 +121,7 @@ impl Hosts {
     fn empty_volume(&self, node: Host) -> Volume {
         Volume {
             disk: SimDisk::new(node, self.fsync.clone()),
+            number: self.by_id.get(&node).map_or(0, |host| host.earlier_volumes.len() + 1),
             is_upgraded: self.upgrades_new_volumes,
             has_joined: false,
             last_notice: Rc::default(),
@@ -157,6 +160,10 @@ impl Hosts {
         note(format!("node {node} gets its own volume"));
         self.mount(node, volume);
         true
+    }
+
+    pub(super) fn author(&self, node: Host) -> Author {
+        Author { node, volume: self.by_id[&node].volume.number }
     }
 
     pub(super) fn running(&self) -> BTreeSet<Host> {
@@ -204,11 +211,12 @@ impl Hosts {
     pub(super) fn write(&self, node: Host, delay: Duration) {
         let history = self.history.clone();
         let write = history.borrow_mut().next_write();
+        let author = self.author(node);
         drop(self.spawn(node, async move |member| {
             SimRuntime::sleep(delay).await;
             if let Ok(position) = member.handle().write(write).await {
                 note(format!("node {node} acknowledges write {write} at position {position}"));
-                history.borrow_mut().on_response(write, node, position);
+                history.borrow_mut().on_response(write, author, position);
             }
         }));
     }

@@ -40,7 +40,8 @@ pub(super) async fn run(hosts: &mut Hosts) -> Result<(), String> {
     if !hosts.has_recovered && !history.borrow().has_only_side(&side) {
         return Err("the membership has forked without a forced recovery".into());
     }
-    history.borrow().check_outcome(&side, &state, &members)?;
+    let intact = members.iter().map(|node| hosts.author(*node)).collect();
+    history.borrow().check_outcome(&side, &state, &intact)?;
     check_addition(hosts, &members).await
 }
 

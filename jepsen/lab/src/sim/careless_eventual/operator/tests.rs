@@ -41,6 +41,17 @@ fn reaches(
 }
 
 #[test]
+fn rare_seeds_pass() {
+    for (seed, situation) in [
+        (182_633, "the finalizer runs during the fsync of a removal"),
+        (183_121, "each side of a split brain knows a node ID by another volume"),
+        (255_421, "the successor is new"),
+    ] {
+        assert_eq!(super::super::run(seed, None).violation, None, "seed {seed}: {situation}");
+    }
+}
+
+#[test]
 fn operator_ends_a_split_in_which_both_sides_have_final_writes() {
     let script = async |operator: &mut Operator<'_>| {
         operator.hosts.network.cut_both(3, 1);
